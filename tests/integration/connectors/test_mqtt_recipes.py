@@ -118,6 +118,38 @@ async def test_a_recipe_gives_a_tile_and_an_alarm_that_can_miss_its_sensor(tmp_p
     assert all(each["diagnostic"] for each in others)
 
 
+async def test_radios_that_differ_in_channel_or_id_get_their_own_streams(tmp_path, broker):
+    topic = re.search(r"^rtl_433 .*events=(.+)'$", MANUAL, re.MULTILINE)[1]
+    radios = [
+        {"model": "Nexus-TH", "id": 11, "channel": 1},
+        {"model": "Nexus-TH", "id": 11, "channel": 2},
+        {"model": "Nexus-TH", "id": 12, "channel": 2},
+        {"model": "Govee-Water", "id": 6},
+        {"model": "Govee-Water", "id": 7},
+        {"model": "Plain", "channel": 1},
+        {"model": "Plain", "channel": 2},
+    ]
+
+    def topic_of(radio):
+        # rtl_433 replaces `[-id]` with a dash and the id, or with nothing if the message has no id.
+        return re.sub(
+            r"\[(\W?)(\w+)]", lambda key: f"{key[1]}{radio[key[2]]}" if key[2] in radio else "", topic
+        )
+
+    async def state():
+        return (await node.call("GET", "/v1/inputs")).json["inputs"][0]["status"]["state"]
+
+    async def versions():
+        return [each["version"] for each in (await node.call("GET", "/v1/latest")).json["streams"]]
+
+    async with running_node(tmp_path) as node:
+        await shoal(*command("rtl_433", broker), "--url", node.url)
+        await eventually(state, equal_to("running"))
+        for radio in radios:
+            await asyncio.to_thread(broker.publish, topic_of(radio), json.dumps(radio))
+        await eventually(versions, equal_to([0] * len(radios)))
+
+
 async def test_streams_that_fields_have_named_are_behind_their_input(site):
     async with leading(site) as leader:
         await leader.add("home", "events", stream_template="{name}/radio-{data.id}")
