@@ -12,21 +12,36 @@ export function watchesStreams({ condition, problem }) {
 export const isFiring = ({ stream_id }) =>
 	status.alarms.some((alarm) => watchesStreams(alarm) && alarm.firing.some(({ subject }) => subject === stream_id));
 
+/** The detectors through which an alarm for a hazard watches a stream whose `fields` lack the alarm's own. */
+function detectorsFor({ field, equals }, fields = []) {
+	if (equals == null || fields.some((each) => sameField(each.field, field))) return [];
+	const detectors = fields.filter(({ hazard }) => hazard);
+	// The node does not name the alarm's hazard, which matters if a stream detects several.
+	const named = detectors.filter(({ hazard }) => (hazard === "leak" && equals === "wet") || field.includes(hazard));
+	return named.length ? named : detectors;
+}
+
 /** The limits and texts that alarms watch for in `series`, and the periods in which they fired. */
 export function alarmsOf(series) {
 	const [limits, texts, firings] = [new Map(), [], []];
-	for (const { name, condition, full_condition, problem, firing, past = [] } of status.alarms) {
-		const { kind, stream, types, field, ...rule } = problem ?? full_condition ?? condition;
-		for (const { query, lines, factor, states } of series) {
-			const watched = lines.map((line) => line.stream).filter((id) => matches(stream ?? "*", id));
+	for (const { name, condition, full_condition, problem, sensors, firing, past = [] } of status.alarms) {
+		const { kind, stream, types, ...rule } = problem ?? full_condition ?? condition;
+		if (kind !== "value" && kind !== "silent") continue;
+		const incidents = [...past, ...firing];
+		const isNamed = (id) => Object.hasOwn(sensors?.titles ?? {}, id) || incidents.some(({ subject }) => subject === id);
+		for (const { query, lines, factor, states, fieldsOf } of series) {
+			const isOwnField = kind === "silent" || sameField(rule.field, query.field);
+			const isDetector = (id) =>
+				isNamed(id) && detectorsFor(rule, fieldsOf.get(id)).some(({ field }) => sameField(field, query.field));
+			const watched = lines.filter(({ stream: id }) => (isOwnField ? matches(stream ?? "*", id) : isDetector(id)));
 			if (!watched.length || (query.type && types?.length && !types.includes(query.type))) continue;
-			if (kind === "value" ? !sameField(field, query.field) : kind !== "silent") continue;
 			for (const side of ["above", "below"])
 				if (rule[side] != null && !states) limits.set(name + side, { name, side, value: rule[side] * factor });
-			if (rule.equals != null)
-				texts.push({ name, value: valueText({ value: rule.equals, words: lines[0].info?.words }) });
-			for (const { subject, since, until } of [...past, ...firing])
-				if (watched.includes(subject))
+			const { words, alarm_state } = watched[0].info ?? {};
+			const value = isOwnField ? rule.equals : alarm_state;
+			if (value != null) texts.push({ name, value: valueText({ value, words }) });
+			for (const { subject, since, until } of incidents)
+				if (watched.some((line) => line.stream === subject))
 					firings.push({ name, from: Date.parse(since), until: until ? Date.parse(until) : Infinity });
 		}
 	}

@@ -13,6 +13,7 @@ import { levelOf } from "./line.js";
 import { bandShapes, box, keepOnScreen, label, lineShapes, lineStyle, path, stateStyle } from "./plot.js";
 import { DAY_MS, RANGES } from "./ranges.js";
 import { clamp, formatValue, percent, timeTicks, valueTicks } from "./scales.js";
+import { isDanger } from "./sensors.js";
 import { Series } from "./series.js";
 
 const CLOCK_SLACK_MS = 60_000;
@@ -56,13 +57,13 @@ export class Chart {
 		this.hidden = new Set(hidden);
 		this.lengthMs = range.until - range.from || range;
 		const long = this.lengthMs > RANGES.get("Hour");
-		const [{ query, info, ...other }] = lines;
+		const [{ query, info, fields, ...other }] = lines;
 		const plain = lines.length === 1 && !Object.keys(other).length;
 		this.series = lines.map(
 			(line) => new Series({ ...line, query: (long && line.coarse) || line.query, raw: raw || !plain }),
 		);
 		this.href = address("chart", {
-			...(plain ? query : { lines: JSON.stringify(lines.map(({ info, ...line }) => line)) }),
+			...(plain ? query : { lines: JSON.stringify(lines.map(({ info, fields, ...line }) => line)) }),
 			title: info ? null : title, // a field's name does not say which stream it is from
 			unit: unit === info?.unit ? null : unit,
 			range: [...RANGES].find(([, ms]) => ms === range)?.[0],
@@ -200,7 +201,7 @@ export class Chart {
 			this.#values,
 			all.map((line) => this.#latest(line)),
 		);
-		const legend = states?.slice(0, 12).map((each) => h("span", {}, key(stateStyle(each, states)), text(each)));
+		const legend = states?.slice(0, 12).map((each) => h("span", {}, key(stateStyle(each, states, lines)), text(each)));
 		patch(this.#caption, this.#describe(shapes.length > 0, legend || `${summary}.`));
 		this.#drawCursor();
 	}
@@ -288,9 +289,15 @@ export class Chart {
 		const value = bars ? (own?.length ? totalOf(own) : undefined) : point?.last;
 		const silent = !this.range.until && end > line.silentAtMs;
 		const since = own?.length > 0 && this.#covered(line);
+		// A detector may send its states as 0 and 1.
+		const shown = line.info?.hazard && value !== undefined ? line.word(String(value)) : value;
 		const content = [
 			line.label && h("small", {}, style(line) && key(style(line)), text(line.name, 40), " "),
-			h("strong", {}, h("bdi", {}, value === undefined ? "–" : this.#format(value, line))),
+			h(
+				"strong",
+				{ class: isDanger({ ...line.info, value }) && "danger" },
+				h("bdi", {}, value === undefined ? "–" : this.#format(shown, line)),
+			),
 			since && h("small", {}, ` ${since} `),
 			(bars ? silent : ageMs > 15_000) && h("small", {}, ` ${duration(ageMs / 1000)} ago `),
 			silent && badge(false, "silent"),

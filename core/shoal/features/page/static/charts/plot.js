@@ -15,10 +15,11 @@ export const box = (left, right, top, bottom) => `M${left},${top}H${right}V${bot
 /** Lines differ in colour and in dashes, so that they can be told apart without seeing colours. */
 export const lineStyle = (index) => `colour-${index % COLOURS} dash-${(index + Math.floor(index / COLOURS)) % 4}`;
 
-export const stateStyle = (state, states) =>
-	INACTIVE.test(state)
-		? "inactive"
-		: `colour-${states.filter((each) => !INACTIVE.test(each)).indexOf(state) % COLOURS}`;
+export function stateStyle(state, states, lines) {
+	if (lines.some((line) => line.info?.hazard && line.word(line.info.alarm_state) === state)) return "hazard";
+	if (INACTIVE.test(state)) return "inactive";
+	return `colour-${states.filter((each) => !INACTIVE.test(each)).indexOf(state) % COLOURS}`;
+}
 
 /** The mean as a line, the range from minimum to maximum around it, and dots for lone values and the newest one. */
 export function lineShapes(line, runs, x, y) {
@@ -76,10 +77,15 @@ export function bandShapes(lines, runs, states, x, width) {
 		for (const { state, left, right } of periods(line, runs.get(line), x).sort(
 			(a, b) => a.left - a.right - b.left + b.right,
 		)) {
-			shapes.push(path(`state ${stateStyle(state, states)}`, box(left, right, top, bottom)));
+			shapes.push(path(`state ${stateStyle(state, states, lines)}`, box(left, right, top, bottom)));
 			if (((right - left) * width) / 100 > 9 * state.length + 12)
 				names.push(
-					label(`inside ${stateStyle(state, states)}`, (left + right) / 2, (top + bottom) / 2, visible(state, 32)),
+					label(
+						`inside ${stateStyle(state, states, lines)}`,
+						(left + right) / 2,
+						(top + bottom) / 2,
+						visible(state, 32),
+					),
 				);
 		}
 	}

@@ -31,6 +31,11 @@ export const moreFields = (stream) => stream.omitted_fields > 0 && count(stream.
 export const valueText = ({ kind, value, words = {} }) =>
 	Object.hasOwn(words, value) ? words[value] : kind === "number" ? number(value) : String(value);
 
+/** Whether a field is a detector of a leak, smoke or gas, and its value means danger. An open door is no hazard. */
+export const isDanger = ({ hazard, value, alarm_state }) => Boolean(hazard) && String(value) === alarm_state;
+
+export const reportsDanger = ({ fields }) => fields.some(isDanger);
+
 export const ageMs = ({ epoch_us }) => Math.max(0, nodeNowMs() - epoch_us / 1000);
 export const ago = (dated) => (ageMs(dated) < 120_000 ? "just now" : `${duration(ageMs(dated) / 1000)} ago`);
 
@@ -40,7 +45,7 @@ export const isSilent = ({ fields: [first] }) => nodeNowMs() * 1000 > (first?.si
 /** A field's latest value, as a link to its chart. It has its age if the stream has gone on for long without it. */
 export function latestValue({ title, unit, lines: [{ query, info }] }, stream) {
 	const age = (stream.epoch_us - info.epoch_us) / 1000 > HOUR_MS && ` (${ago(info)})`;
-	const value = h("span", {}, text(`${valueText(info)} ${unit}`.trim()), age);
+	const value = h("span", { class: isDanger(info) && "danger" }, text(`${valueText(info)} ${unit}`.trim()), age);
 	return h("small", {}, link("chart", query, text(title, 40)), " ", value);
 }
 
@@ -52,7 +57,7 @@ export function fieldCharts({ stream_id: stream, fields }) {
 		return {
 			title: repeated ? `${label} (${type})` : label,
 			unit: unit ?? "",
-			lines: [{ query: { stream, type, field }, info }],
+			lines: [{ query: { stream, type, field }, info, fields }],
 		};
 	});
 }

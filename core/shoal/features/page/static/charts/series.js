@@ -28,6 +28,8 @@ export class Series {
 	stale = true;
 	/** The titles of the streams, by their ids. */
 	titles = new Map();
+	/** All fields of the streams, by their ids. */
+	fieldsOf = new Map();
 	/** Whether the field is a counter, and the period of its bars if it is drawn so. */
 	counter = false;
 	period = null;
@@ -37,9 +39,10 @@ export class Series {
 	#inUtc = false;
 
 	/** `query` has parameters of /v1/series. All numbers are multiplied by `factor`. `raw` draws a counter as a line. */
-	constructor({ query, label = "", factor = 1, info, raw }) {
+	constructor({ query, label = "", factor = 1, info, fields, raw }) {
 		Object.assign(this, { label, factor, info, raw });
 		this.query = query.stream ? query : { ...query, stream_pattern: query.stream_pattern || "*" };
+		if (fields) this.fieldsOf.set(query.stream, fields);
 		if (!info || (info.counter && !raw)) return;
 		const value = info.kind === "number" ? info.value * factor : String(info.value);
 		this.lines = [new Line(query.stream, label, [single(info.epoch_us / 1000, value)], info)];
@@ -131,6 +134,7 @@ export class Series {
 		const isShown = (each) => sameField(each.field, field) && (!type || each.type === type);
 		const found = streams.filter(({ fields }) => fields.some(isShown));
 		this.titles = new Map(found.map((each) => [each.stream_id, qualified(each)]));
+		this.fieldsOf = new Map(found.map(({ stream_id, fields }) => [stream_id, fields]));
 		return new Map(found.map(({ stream_id, fields }) => [stream_id, fields.find(isShown)]));
 	}
 

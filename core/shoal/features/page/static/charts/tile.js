@@ -12,11 +12,13 @@ import {
 	ago,
 	fieldCharts,
 	incompleteWarning,
+	isDanger,
 	isIndexing,
 	isSilent,
 	latestValue,
 	lateWarning,
 	moreFields,
+	reportsDanger,
 	valueText,
 } from "./sensors.js";
 
@@ -143,6 +145,7 @@ export class Tile {
 
 		this.element.classList.toggle("open", this.#isOpen);
 		this.element.classList.toggle("fires", isFiring(stream));
+		this.element.classList.toggle("endangered", reportsDanger(stream));
 		patch(this.#head, this.#headline(first));
 		patch(
 			this.#values,
@@ -187,6 +190,8 @@ export class Tile {
 		const silent = isSilent(stream);
 		const repeatsTitle = stream.title.toLowerCase().endsWith(first.title.toLowerCase());
 		const warnings = [...warningsOf(stream), this.isCutOff ? "not connected" : silent && "silent"].filter(Boolean);
+		// The other values may be folded away, as they are on a phone.
+		const dangers = stream.fields.filter((each) => each !== info && isDanger(each));
 		// A second line would make the whole row taller, so a warning takes the place of a recent time.
 		const hasRoom = !PHONE.matches && !warnings.length && !isFiring(stream);
 		const about = [
@@ -196,7 +201,9 @@ export class Tile {
 		].filter(Boolean);
 		const unit = first.unit && [" ", h("span", {}, text(first.unit, 20))];
 		const length = valueText(info).length + first.unit.length / 2;
-		const style = [(silent || this.isCutOff) && "old", length > LONG_VALUE && "long"].filter(Boolean).join(" ");
+		// A detector that has fallen silent may have been destroyed by what it reported.
+		const tone = isDanger(info) ? "danger" : (silent || this.isCutOff) && "old";
+		const style = [tone, length > LONG_VALUE && "long"].filter(Boolean).join(" ");
 		return [
 			h("h3", {}, control),
 			h("strong", { class: style }, text(valueText(info), 40), unit),
@@ -206,6 +213,7 @@ export class Tile {
 				isFiring(stream) && [firingBadge(), " "],
 				warnings.map((each) => [badge(false, text(each, 40)), " "]),
 				about.map((each, index) => [index > 0 && " · ", each]),
+				dangers.map((each) => h("b", { class: "danger" }, text(each.label, 40), ": ", text(valueText(each), 40))),
 			),
 		];
 	}

@@ -7,6 +7,7 @@ import { repeat } from "../polling.js";
 import { status } from "../status.js";
 import { link, stack, text, warning } from "../widgets.js";
 import { isFiring } from "./alarms.js";
+import { reportsDanger } from "./sensors.js";
 import { matches } from "./series.js";
 import { arrange, PHONE, Tile, warningsOf, wholeWords } from "./tile.js";
 
@@ -17,7 +18,8 @@ const KEPT_EVENTS = 5000;
 
 const { compare } = new Intl.Collator(undefined, { numeric: true });
 const hasOnlyDiagnostics = ({ fields }) => fields.length > 0 && fields.every(({ diagnostic }) => diagnostic);
-export const isProminent = (stream) => !stream.hidden && (!hasOnlyDiagnostics(stream) || isFiring(stream));
+export const isProminent = (stream) =>
+	!stream.hidden && (!hasOnlyDiagnostics(stream) || isFiring(stream) || reportsDanger(stream));
 
 /** Pairs of a group's name and its streams. The name is "" for those without a group. */
 function grouped(streams) {
