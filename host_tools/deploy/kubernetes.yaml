@@ -1,5 +1,5 @@
 # Three nodes as a cluster: see docs/operate/containers.md.
-# If you have applied this file from release 0.6 or earlier, first follow docs/operate/upgrading.md.
+# If you have applied this file from release 0.6 or earlier, first follow docs/reference/feature-levels.md.
 ---
 # The nodes discover each other through this service. DNS lists each pod before it is ready, because no pod
 # becomes ready until the cluster has formed.
