@@ -92,6 +92,9 @@ def guess(field: LatestField, stream: Surroundings) -> Guess:
     elif guessed.key == "gas" and field.kind == "number" and stream.topic.publisher == "zigbee2mqtt":
         # This is a gas meter's counter. By its name alone, a reading of 0 or 1 would pass for a gas detector's state.
         known = table.CLASSES_OF_NUMBERS["gas"]
+    elif guessed.key == "leak" and "leaknow" in stream.values:
+        # Neptune's water meter counts the days with a leak in this field.
+        known = Known(table.NUMBER)
     return guessed._replace(known=known)
 
 

@@ -17,7 +17,7 @@ counts as silent. A field *rests* if it is quiet because nothing changes, like t
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict, replace
@@ -203,14 +203,18 @@ def shown(stream: LatestStream, said: StreamDescription, override: Override) -> 
 
 
 def shown_value(
-    stream_id: str, reading: tuple[str, str, float | str], said: StreamDescription, override: Override
+    stream_id: str,
+    reading: tuple[str, str, float | str],
+    said: StreamDescription,
+    override: Override,
+    message: Any = None,
 ) -> ShownField:
-    """Describe a field from one reading alone, which is an event type, the field's name and a value."""
+    """Describe a field from one reading, which is an event type, the field's name and a value, and its `message`."""
     event_type, name, value = reading
     kind: Kind = "boolean" if isinstance(value, bool) else "text" if isinstance(value, str) else "number"
     return _field(
         LatestField(name, event_type, kind, value, 0, None, regular=False),
-        Surroundings(stream_id, topic_of(stream_id), {}),
+        Surroundings(stream_id, topic_of(stream_id), message if isinstance(message, dict) else {}),
         said.fields.get(name, _NOTHING_SAID),
         override.fields.get(name, _NOTHING_SET),
     )
@@ -277,12 +281,13 @@ def _is_measured_voltage(field: ShownField, stream_id: str) -> bool:
 
 
 def shortened(stream: ShownStream) -> ShownStream:
-    """Return `stream` with its `MAX_FIELDS` most important fields, which include those with a warning."""
+    """Return `stream` with its `MAX_FIELDS` most important fields, which include detectors and warnings."""
     omitted = len(stream.fields) - MAX_FIELDS
     if omitted <= 0:
         return stream
-    # The main field and those with a warning come first. The sort is stable, so the others keep their order.
-    first = sorted(range(len(stream.fields)), key=lambda at: at > 0 and not stream.fields[at].warning)
+    # The sort is stable, so the other fields keep their order.
+    may_go = [at > 0 and not (each.warning or each.hazard) for at, each in enumerate(stream.fields)]
+    first = sorted(range(len(stream.fields)), key=may_go.__getitem__)
     return replace(
         stream, fields=[stream.fields[at] for at in sorted(first[:MAX_FIELDS])], omitted_fields=omitted
     )

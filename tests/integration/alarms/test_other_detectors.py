@@ -59,6 +59,8 @@ def firing(home, name="a"):
         (LEAK, "hall", {"water_leak": False, "leak_2": 1}, True),
         (LEAK, "hall", {"object": {"waterLeak": "1"}}, True),
         (LEAK, FLOOD, {"value": True}, True),
+        (LEAK, "radio/5", {"id": 5, "leak_detected": 1}, True),
+        (LEAK, "radio/6", {"id": 6, "detect_wet": 1}, True),
         (LEAK, WASHER, entity("on"), True),
         (LEAK, SINK, {"value": "on"}, True),
         (LEAK | {"equals": "True"}, WASHER, entity("on"), True),
@@ -70,6 +72,7 @@ def firing(home, name="a"):
         (LEAK, "hall", {"flood": False}, False),
         (LEAK, DOOR, entity("on", "door"), False),
         (LEAK, "hall", {"moisture": 1, "smoke": True, "no_leak": True}, False),
+        (LEAK, "radio/meter", {"model": "Neptune-R900", "leak": 1, "leaknow": 0}, False),
         (LEAK, "zigbee2mqtt/hall/set", {"leak": True}, False),
         (LEAK, "hall", {"x" * 2_000: "wet"}, False),
         (LEAK | {"stream": "barn/*"}, "hall", {"flood": True}, False),
@@ -168,6 +171,18 @@ async def test_a_label_makes_a_detector_and_a_diagnostic_is_none(home):
     assert len(await home.after(1)) == 1
     await change(home, "hall", fields={"in": FieldChange(diagnostic=True)})
     assert await home.after(1) == ["over: hall is a diagnostic, so it is no longer watched"]
+
+
+async def test_an_announced_detector_fires_although_its_device_calls_it_a_diagnostic(home):
+    said = FieldDescription(quantity="moisture", diagnostic=True, on="ON", off="OFF")
+    await home.store.descriptions.replace("home", {"a": [StreamDescription("valve", fields={"fault": said})]})
+    await home.set(LEAK)
+    await send(home, "valve", {"fault": "ON"})
+    await home.after()
+    assert firing(home) == {"valve"}
+    await change(home, "valve", fields={"fault": FieldChange(diagnostic=True)})
+    await home.after()
+    assert firing(home) == set()
 
 
 async def test_hiding_leaves_out_a_detector_but_not_the_alarms_own_field(home):

@@ -110,6 +110,12 @@ def test_a_low_battery_warns_even_among_many_fields(name: str, low: Any, fine: A
     assert not show("s", {name: fine}).fields[0].warning
 
 
+def test_a_detector_is_kept_even_as_a_diagnostic_among_many_fields() -> None:
+    many = {f"f{number}": 1 for number in range(30)}
+    stream = show("s", many | {"flood": True}, flood=FieldDescription(diagnostic=True))
+    assert shortened(stream).fields[-1].hazard == "leak"
+
+
 def test_a_description_wins_over_the_table() -> None:
     door = FieldDescription(quantity="door", on="0", off="1")
     assert show("a/state", 1, value=door).fields[0].words == {"0": "open", "1": "closed"}

@@ -120,9 +120,12 @@ class OtherDetectors:
         if override.hidden:
             return {}
         said = said if said.fields else described_by(event) or said
-        described = {name for name, each in said.fields.items() if not each.diagnostic}.union(override.fields)
+        described = {
+            name for name, each in said.fields.items() if each.quantity or not each.diagnostic
+        }.union(override.fields)
         found = {}
-        for name, state in possible_detectors(decode_payload(event.data_raw, event.content_type), described):
+        data = decode_payload(event.data_raw, event.content_type)
+        for name, state in possible_detectors(data, described):
             # Only 0 and 1 can be states by a field's name, so all other numbers share an entry.
             sample = 2.0 if isinstance(state, float) and state not in {0, 1} else state
             # The key has the type because True equals 1.0, and the quantity because an entity's event can change that.
@@ -132,7 +135,9 @@ class OtherDetectors:
             ) not in self._shown:
                 if len(self._shown) >= _CACHED_FIELDS:
                     self._shown.clear()
-                self._shown[key] = shown_value(stream_id, (event.event_type, name, sample), said, override)
+                self._shown[key] = shown_value(
+                    stream_id, (event.event_type, name, sample), said, override, data
+                )
             if self.includes(stream_id, field := self._shown[key]):
                 found[name] = Detected(state, word_for(field, state), is_alarming(field, state))
         return found
@@ -144,13 +149,20 @@ class OtherDetectors:
         ):
             return False
         other = next((name for name, each in self._alarms.items() if watches(each, stream_id, field)), None)
+        is_diagnostic = field.diagnostic and not self._is_announced(stream_id, field.field)
         if len(self._detecting) < MAX_SUBJECTS:
             self._detecting.add(stream_id)
             if other:
                 self._left_out[stream_id] = f"is now watched by the alarm {short(other)}"
-            elif field.diagnostic:
+            elif is_diagnostic:
                 self._left_out[stream_id] = "is a diagnostic, so it is no longer watched"
-        return not (other or field.diagnostic)
+        return not (other or is_diagnostic)
+
+    def _is_announced(self, stream_id: str, name: str) -> bool:
+        """Whether a field's class was announced and not overruled. Some devices call their detectors diagnostics."""
+        said, override = self._index.layers(stream_id)
+        is_overruled = name in override.fields and override.fields[name].diagnostic
+        return name in said.fields and bool(said.fields[name].quantity) and not is_overruled
 
     def why_left_out(self, stream_id: str) -> str | None:
         """Return the rest of a sentence that begins with a stream's title, if a detector of it may be left out."""
