@@ -415,7 +415,7 @@ def test_an_unsettled_event_between_replayed_ones_keeps_its_place() -> None:
     bench = Bench("aaa", ordered=True)
     bench.lease()
     bench.nack(3, action="park")
-    bench.delivery._events.overtake_unsettled(1)
+    bench.delivery._transitions.overtake_unsettled(1)
     bench.settle()
     bench.replay()
     assert bench.parked() == [1, 3]

@@ -77,7 +77,7 @@ class Leader:
                 batch = [delivery.lease_of(item).token for item in items]
             # Starting a new batch ends the current one. `ready` then gives the same count for range leases and single
             # leases.
-            delivery._events.ready_queues.begin_call()
+            delivery._transitions.ready_queues.begin_call()
             tokens += batch
             if self.random.random() < 0.8:
                 break

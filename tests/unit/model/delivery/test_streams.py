@@ -85,7 +85,7 @@ def test_queues_of_consumers_that_left_are_removed() -> None:
         bench.ack(number + 1)
         bench.settle()
         bench.delivery.leave(name, 0, lost=False)
-    turns = bench.delivery._events.ready_queues
+    turns = bench.delivery._transitions.ready_queues
     assert (turns._lanes, turns._queues, turns._ready) == ({}, {}, {})
 
 
@@ -95,7 +95,7 @@ def test_stale_queue_entries_do_not_accumulate() -> None:
     for _ in range(500):
         assert bench.lease("two", 1) == [1]
         bench.delivery.release([bench.delivery._window.get(1)])
-    assert len(bench.delivery._events.ready_queues._queues[""]) < 200
+    assert len(bench.delivery._transitions.ready_queues._queues[""]) < 200
 
 
 def test_the_cost_of_a_lease_does_not_depend_on_the_backlog_of_another_stream() -> None:
@@ -290,7 +290,7 @@ def test_an_overtaken_event_is_passed_only_once_that_is_stored() -> None:
     bench.lease()
     bench.ack(2)
     bench.settle()
-    bench.delivery._events.overtake_unsettled(2)
+    bench.delivery._transitions.overtake_unsettled(2)
     assert bench.delivery.settled_through == 0
     bench.settle()
     assert bench.delivery.settled_through == 2
@@ -299,7 +299,7 @@ def test_an_overtaken_event_is_passed_only_once_that_is_stored() -> None:
 def test_an_overtaken_event_gets_no_fresh_retries() -> None:
     bench = Bench("a", max_retries=1)
     bench.nack(*bench.lease(), delay_ms=0)
-    bench.delivery._events.overtake_unsettled(1)
+    bench.delivery._transitions.overtake_unsettled(1)
     bench.settle()
     assert not bench.delivery.window
     bench.load_replays()

@@ -228,7 +228,7 @@ def test_a_new_leader_temporarily_keeps_the_leases_that_its_predecessor_extended
     bench.lease()
     tokens = bench.tokens(1, 2)
     if set_aside:
-        bench.delivery._events.overtake_unsettled(3)
+        bench.delivery._transitions.overtake_unsettled(3)
         bench.settle()
         assert bench.replica.state.checkpoint == 3
     bench.restart(extended={1: 100, 2: 100})
