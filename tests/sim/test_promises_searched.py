@@ -69,6 +69,20 @@ def test_a_replay_under_a_new_leader_grants_fresh_retries() -> None:
     _require_kept(apart(search, Setting(events="a"), 2, ("replay", "retry"), start=start), 5)
 
 
+@pytest.mark.parametrize(
+    "refused", [("failed write", "park: x"), ("failed write", "retry: x")], ids=["parked", "last retry"]
+)
+def test_an_acknowledged_range_leaves_out_an_event_whose_parking_was_not_stored(refused) -> None:
+    failed_once = ("pull: x 1", "retry: x", "timeout") if "retry: x" in refused else ()
+    start = (*APPENDED, *failed_once, "pull: x 3", *refused, "through: x")
+    _require_kept(apart(search, Setting(), 0, start=start, most_states=1), 1)
+
+
+def test_a_replay_that_a_new_leader_inherits_is_not_left_parked_by_a_lazy_acknowledgement() -> None:
+    start = (*APPENDED, "pull: x 3", "ack: x", "ack: x", "park: x", "replay", "failover")
+    _require_kept(apart(search, Setting(lazy=True), 0, start=start, most_states=1), 1)
+
+
 @pytest.mark.rare
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize(

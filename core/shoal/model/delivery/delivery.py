@@ -198,6 +198,11 @@ class Delivery:
         """The number of changes that have not been replicated yet."""
         return len(self._changes) + self._ranges.unreplicated
 
+    @property
+    def is_urgent(self) -> bool:
+        """Whether the unreplicated changes must not wait, even if acks are lazy."""
+        return self._changes.is_urgent
+
     def find(self, events: Collection[tuple[str, int]]) -> dict[tuple[str, int], Item]:
         """Map each (stream id, version) in `events` to its `Item`, omitting events that are not tracked in memory."""
         self._split_ranges()
@@ -574,8 +579,7 @@ class Delivery:
                 # Skip an event that was already nacked, or that failed along with an earlier event of its stream.
                 continue
             elif action == "park":
-                item.failures += 1
-                self._transitions.park_stream_from(item, reason or "parked by its consumer")
+                self._transitions.fail(item, reason or "parked by its consumer", None)
             else:
                 steps = self.options.backoff_ms or (0,)
                 pause_ms = steps[min(item.counted_failures, len(steps) - 1)] if delay_ms is None else delay_ms

@@ -64,6 +64,8 @@ class UnreplicatedChanges:
         """Maps each position that is settled but not yet in a batch to its previous (state, deadline)."""
         self._unpark: set[int] = set()
         self._in_flight: Settlement | None = None
+        self.is_urgent = False
+        """Whether a settled event is stored as parked, because a new leader has recorded its failure in advance."""
 
     def __len__(self) -> int:
         """Return the number of changes to replicate, including acks for events not yet loaded from the store."""
@@ -110,6 +112,7 @@ class UnreplicatedChanges:
         # The store has, or may have, a parked record of this event. It is removed unless the event is parked again.
         if item.replay or item.stored:
             self._unpark.add(item.position)
+        self.is_urgent |= item.replay and item.maybe_poison
 
     def add_acks(self, proposed: Iterable[Item], newer: Iterable[Item]) -> None:
         """Record acks of leased events.
@@ -151,6 +154,7 @@ class UnreplicatedChanges:
         )
         self._pending = {}
         self._unpark = set()
+        self.is_urgent = False
         self.park = {}
         self.attempts = {}
         return self._in_flight

@@ -206,15 +206,16 @@ class Transitions:
         self.record(item, item.failures, reason, replaying=True)
         return False
 
-    def fail(self, item: Item, reason: str, pause_ms: int) -> None:
-        """Count a nack, and retry the event after `pause_ms`. If no retries are left, park the event."""
+    def fail(self, item: Item, reason: str, pause_ms: int | None) -> None:
+        """Count a nack, and retry the event after `pause_ms`. If that is None or no retries are left, park it."""
         item.failures += 1
         item.pending_failure = ""
         item.taken = True  # mark it as delivered, in case a previous leader issued its lease
-        if item.counted_failures > self._options.max_retries:
+        # If the parking cannot be stored, the event stays, and an acknowledgement of a range must still leave it out.
+        item.mark_nacked(reason)
+        if pause_ms is None or item.counted_failures > self._options.max_retries:
             self.park_stream_from(item, reason)
             return
-        item.mark_nacked(reason)
         self.record(item, item.failures, reason, replaying=True)
         if pause_ms:
             self.pause(item, self.now_ms + pause_ms)

@@ -183,7 +183,7 @@ class Item:
         return self.maybe_poison and (self.failures > 0 or not max_retries)
 
     def mark_nacked(self, reason: str) -> None:
-        """Note that a consumer has asked for a retry."""
+        """Note that a consumer has rejected the event."""
         self.nacked = True
         self.reason = reason[:NACK_REASON_CHARS]
         for behind in self.later():
