@@ -351,7 +351,8 @@ def _with_quantity(field: LatestField, guessed: Guess, said: FieldDescription) -
 
 def _hazard_on_tile(label: str, states: list[str], words: dict[str, str]) -> table.Hazard | None:
     # Recognise a detector by what the web page shows of it: the words for its states, or its label.
-    if any(words.get(each, each).lower() == "wet" for each in states):
+    # An air conditioner's mode may be `dry`.
+    if any(words.get(each, each).lower() == "wet" for each in states) and not label.lower().endswith("mode"):
         return "leak"
     return hazard_named(label) if states else None
 

@@ -170,7 +170,7 @@ async def test_a_label_makes_a_detector_and_a_diagnostic_is_none(home):
     await change(home, "hall", fields={"in": FieldChange(label="Smoke")})
     assert len(await home.after(1)) == 1
     await change(home, "hall", fields={"in": FieldChange(diagnostic=True)})
-    assert await home.after(1) == ["over: hall is a diagnostic, so it is no longer watched"]
+    assert await home.after(1) == ["over: Smoke in hall is a diagnostic, so it is no longer watched"]
 
 
 async def test_an_announced_detector_fires_although_its_device_calls_it_a_diagnostic(home):
@@ -282,7 +282,7 @@ async def test_an_unknown_state_casts_no_doubt_on_the_spelling_of_the_field(home
     assert "spelling" not in (await home.set(LEAK)).warning
 
 
-@pytest.mark.parametrize("state", ["unavailable", None, 255])
+@pytest.mark.parametrize("state", ["unavailable", None, "error"])
 async def test_an_unknown_state_ends_no_incident(home, state):
     await home.set(LEAK)
     await send(home, "hall", {"flood": "ON"}, {"flood": state})
@@ -345,6 +345,109 @@ async def test_a_report_about_a_microcontroller_is_no_detector(home):
     await home.set(LEAK)
     await send(home, "chip", {"leak": True}, kind="device.booted")
     assert await home.after() == []
+
+
+@pytest.mark.parametrize(
+    ("condition", "stream", "messages"),
+    [
+        (SMOKE, "hall", [{"mq2": {"smoke": ppm}} for ppm in (0, 1, 12)]),
+        (LEAK, "road", [{"surface": each} for each in ("dry", "wet", "icy")]),
+        (LEAK, WASHER, [entity("on"), entity("on", "running")]),
+    ],
+)
+@pytest.mark.parametrize("when", ["live", "after a restart", "in the past"])
+async def test_a_field_that_turns_out_to_be_no_detector_does_not_keep_firing(
+    tmp_path, condition, stream, messages, when
+):
+    clock = FakeClock()
+    async with stepped(tmp_path, clock) as home:
+        if when != "in the past":
+            await home.set(condition)
+        await send(home, stream, *messages[: -1 if when == "after a restart" else None])
+        told = await home.after()
+    async with stepped(tmp_path, clock) as home:
+        await send(home, stream, *messages[-1:] * (when == "after a restart"))
+        await home.set(condition)
+        told += await home.after(1)
+        assert [each.partition(":")[0] for each in told] == ["firing", "over"] * (when != "in the past")
+        await surveyed(home, 31)
+        assert home.alarms.get("a").view().sensors.count == 0
+
+
+@pytest.mark.parametrize("wet", ["water_leak", "leak_1"])
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_retention_lets_no_dry_probe_end_the_incident_of_another(tmp_path, wet, restarts):
+    clock = FakeClock()
+    async with AsyncExitStack() as stack:
+        home = await stack.enter_async_context(stepped(tmp_path, clock))
+        await home.set(LEAK)
+        await send(home, "hall", {wet: True}, {"leak_2": False})
+        await home.after()
+        await home.store.streams.scavenge("hall", keep_versions=1, require_snapshot=False)
+        if restarts:
+            await stack.aclose()
+            home = await stack.enter_async_context(stepped(tmp_path, clock))
+        await send(home, "hall", {"leak_2": False})
+        assert await home.after(1) == []
+        await change(home, "hall", hidden=True)
+        await home.after(1)
+        assert firing(home) == ({"hall"} if wet == "water_leak" else set())
+
+
+async def test_a_wet_probe_that_is_left_out_is_not_called_dry(home):
+    await home.set(LEAK | {"equals": "true"})
+    await send(home, "hall", {"water_leak": False, "leak_2": True})
+    await send(home, "cellar", {"water_leak": 1})
+    await home.after()
+    for stream in ("hall", "cellar"):
+        await change(home, stream, hidden=True)
+    assert await home.after(1) == ["over: leak_2 in hall is hidden, so it is no longer watched"]
+
+
+async def test_a_learnt_hazard_outlasts_a_restart_but_not_its_condition(tmp_path):
+    clock = FakeClock()
+    async with stepped(tmp_path, clock) as home:
+        await send(home, FLOOD, {"value": False})
+        await home.set({"kind": "value", "field": "value", "equals": "true"})
+        await home.store.streams.delete(FLOOD)
+        await home.after()
+    async with stepped(tmp_path, clock) as home:
+        await send(home, "hall", {"leak": True}, {"leak": False})
+        assert len(await home.after()) == 2
+        await home.set({"kind": "value", "field": "value", "equals": "open"})
+        await send(home, "hall", {"leak": True})
+        assert await home.after(1) == []
+
+
+async def test_an_entity_is_judged_by_its_newest_class(home):
+    await send(home, WASHER, entity("off", "door"), entity("off"))
+    await home.set(LEAK | {"field": "state"})
+    await home.set(LEAK, name="b", notify=["http://127.0.0.1/other"])
+    await send(home, "other", {"n": 1})
+    await home.store.streams.delete("other")
+    await send(home, WASHER, entity("on"))
+    assert await home.after() == ["firing: Moisture in Washer is wet"]
+
+
+async def test_an_air_conditioner_that_dries_is_no_sensor(home):
+    await send(home, "zigbee2mqtt/aircon", {"system_mode": "dry"})
+    assert (await home.set(LEAK)).sensors.count == 0
+
+
+@pytest.mark.parametrize("state", ["OFF", "ON"])
+async def test_an_announced_detector_that_is_removed_is_lost_and_keeps_its_state(home, state):
+    said = StreamDescription(
+        "n/b", fields={"state": FieldDescription(quantity="moisture", on="ON", off="OFF")}
+    )
+    await home.store.descriptions.replace("home", {"a": [said]})
+    await send(home, "n/b", {"state": "OFF"}, {"state": state})
+    await home.set(LEAK)
+    await surveyed(home, 1)
+    await home.store.descriptions.replace("home", {"a": []})
+    found = [each.kind for each in await surveyed(home, 1)]
+    assert found == ["alarm-firing"] * (state == "ON") + ["alarm-sensor-lost"]
+    await change(home, "n/b", hidden=True)
+    assert await surveyed(home, 1) == []
 
 
 PROBES = {

@@ -96,13 +96,13 @@ def is_unknown_state(field: ShownField, value: object) -> bool:
     return not isinstance(value, str | int | float) or is_alarming(field, value) is None
 
 
-def possible_detectors(data: Any, described: Container[str]) -> Iterator[tuple[str, State]]:
-    """Yield the names and values of the fields that may be detectors. `described` names those with a description."""
+def possible_detectors(data: Any, likely: Container[str]) -> Iterator[tuple[str, State]]:
+    """Yield the names and values of the fields that may be detectors. Those in `likely` always may."""
     # An alarm may see every event of a store, and describing all their fields as tiles do would be too slow.
     for steps, value in islice(leaves(data), LEAVES):
         name, may_detect = _judged_by_name(steps)
         says_so = isinstance(value, str) and value.lower() in _WET_OR_DRY
-        if name and (may_detect or says_so or name in described):
+        if name and (may_detect or says_so or name in likely):
             if (number := None if isinstance(value, bool) else number_in(value)) is not None:
                 yield name, number
             elif isinstance(value, bool | str):

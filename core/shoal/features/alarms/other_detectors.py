@@ -8,7 +8,7 @@ hidden or a diagnostic, or if another alarm with a target watches it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from shoal.base.wildcard import compile_wildcard
@@ -26,14 +26,20 @@ from shoal.features.alarms.detectors import (
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, NAMED_SUBJECTS, short
 from shoal.features.alarms.probes import Sources
 from shoal.features.alarms.rules import ValueCondition
+from shoal.features.alarms.state import AlarmState
 from shoal.features.alarms.value_doubts import Unreadable
 from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.encoding.names import DEVICE_REPORTS
+from shoal.model.series.field_index import LEAVES
+from shoal.model.series.latest import is_fault
 from shoal.sensors.home_assistant import described_by
 from shoal.sensors.namesakes import namesakes_of
 from shoal.sensors.shown import ShownField, shown_value
+from shoal.sensors.states import stored_text
 from shoal.types import Event, decode_payload
 
+HIDDEN: Final = "hidden, so it is no longer watched"
+_ON: Final = frozenset({"true", "1", "on"})
 _CACHED_FIELDS: Final = 512
 _REMEDY: Final = (
     "check the sensor, set an alarm with its field and `--equals` its alarming state, or hide its tile"
@@ -41,57 +47,65 @@ _REMEDY: Final = (
 
 
 class Detected(NamedTuple):
-    """A detector's state in one event, and the word for it. `is_alarming` is None if that is not known."""
+    """A detector's state in one event, and the words for it. `is_alarming` is None if that is not known.
+
+    A field that is left out, or is no longer a detector, is not `is_watched`. Its `words` say why, and it is not
+    alarming, so that its incident ends. If it has merely lost its description, and is still on, that is not known.
+    """
 
     state: State
-    word: str
+    words: str
     is_alarming: bool | None
+    is_watched: bool = True
 
 
 class OtherDetectors:
     """Finds the states of such detectors in one alarm's events. For an alarm without a hazard, it reads nothing."""
 
-    def __init__(self, condition: ValueCondition, sources: Sources) -> None:
+    def __init__(self, condition: ValueCondition, state: AlarmState, sources: Sources) -> None:
         self._condition = condition
         self._store = sources.store
         self._notifying = sources.notifying
         self._matches = compile_wildcard(condition.stream or "*")
         self._names = names_of(condition)
-        self.hazards = frozenset([hazard] if (hazard := hazard_of(condition)) else [])
-        self._learnt = self.hazards
-        """A learnt hazard counts only after `follow`, because until then a hidden detector would not be left out."""
+        self._stated = (hazard,) if (hazard := hazard_of(condition)) else ()
+        self.learnt = state.hazards
+        """A learnt hazard joins `hazards` in `follow`, because until then a hidden detector would not be left out."""
+        self.hazards = frozenset(self._stated + self.learnt)
         # These are the descriptions and the alarms with targets, as `follow` saw them last.
         self._index = DescriptionIndex((), {})
         self._alarms: Mapping[str, ValueCondition] = {}
         self._changed: set[str] = set()
-        self._detecting: set[str] = set()
-        """The streams in which a detector of the alarm's hazards was seen, even one that is left out."""
-        self._left_out: dict[str, str] = {}
-        """Why a detector of a visible stream is left out."""
+        self._fields = {stream_id: {*names} for stream_id, names in state.alarming.items()}
+        """The fields of each stream that are or were detectors of the alarm's hazards, even if they are left out."""
         self._unjudged: dict[tuple[str, str], Unreadable] = {}
         """The detectors whose latest state has no known meaning, by their streams and fields."""
         self._shown: dict[tuple[object, ...], ShownField] = {}
 
     def learn(self, watched: ShownField) -> None:
         """Note a field that the alarm names, which may reveal what it is for."""
-        if watched.hazard and watched.hazard not in self._learnt and is_for_danger(self._condition, watched):
-            self._learnt |= {watched.hazard}
+        if (
+            watched.hazard
+            and watched.hazard not in self._stated + self.learnt
+            and is_for_danger(self._condition, watched)
+        ):
+            self.learnt += (watched.hazard,)
 
     async def follow(self) -> None:
         """Follow the store's descriptions and alarms, which decide what the detectors are. Raises ShoalError."""
-        if not self._learnt:
+        if not (hazards := frozenset(self._stated + self.learnt)):
             return
         if (alarms := self._notifying()) != self._alarms:
+            named = {name for _, each in alarms.items() ^ self._alarms.items() for name in names_of(each)}
+            self._changed.update(stream_id for stream_id, names in self._fields.items() if names & named)
             self._alarms = alarms
-            self._changed |= self._detecting
         # The store replaces its index when a description or an override changes.
         if (index := await self._store.descriptions.index()) is not self._index:
-            self._changed |= await asyncio.to_thread(
-                self._redescribed, namesakes_of(self._store).titles, index
-            )
+            titles = namesakes_of(self._store).titles
+            self._changed |= await asyncio.to_thread(self._redescribed, titles, index)
             self._index = index
             self._shown.clear()
-        self.hazards = self._learnt
+        self.hazards = hazards
 
     def _redescribed(self, stream_ids: Iterable[str], index: DescriptionIndex) -> set[str]:
         # In a large store, the titles leave out a stream that has lost its override.
@@ -101,74 +115,90 @@ class OtherDetectors:
     def take_changed(self) -> set[str]:
         """Return the streams that may have gained or lost a detector since the last call, and must be read again."""
         changed, self._changed = self._changed, set()
-        for stream_id in changed:
-            self.forget(stream_id)
+        self.forget_doubts(changed)
         return changed
 
-    def forget(self, stream_id: str) -> None:
-        """Forget all that a stream has shown."""
-        self._detecting.discard(stream_id)
-        self._left_out.pop(stream_id, None)
-        self._unjudged = {key: each for key, each in self._unjudged.items() if key[0] != stream_id}
+    def forget_doubts(self, stream_ids: Container[str]) -> None:
+        """Forget the unknown states of these streams."""
+        self._unjudged = {key: each for key, each in self._unjudged.items() if key[0] not in stream_ids}
+
+    def fields_of(self, stream_id: str) -> frozenset[str]:
+        """Return the fields that have been seen as detectors, and for which `states_in` thus reports every value."""
+        return frozenset(self._fields.get(stream_id, ()))
 
     def states_in(self, event: Event) -> dict[str, Detected]:
-        """Return the states of the detectors that are not left out, by the names of their fields."""
+        """Return the states of the present and former detectors, by the names of their fields."""
         if not self.hazards or event.event_type in DEVICE_REPORTS:
             return {}
         stream_id = event.stream_id
         said, override = self._index.layers(stream_id)
-        if override.hidden:
-            return {}
         said = said if said.fields else described_by(event) or said
-        described = {
-            name for name, each in said.fields.items() if each.quantity or not each.diagnostic
-        }.union(override.fields)
-        found = {}
+        known = self._fields.get(stream_id, set())
+        described = {name for name, each in said.fields.items() if each.quantity or not each.diagnostic}
         data = decode_payload(event.data_raw, event.content_type)
-        for name, state in possible_detectors(data, described):
+        found = {}
+        for name, state in possible_detectors(data, described.union(override.fields, known)):
             # Only 0 and 1 can be states by a field's name, so all other numbers share an entry.
-            sample = 2.0 if isinstance(state, float) and state not in {0, 1} else state
+            reading = (
+                event.event_type,
+                name,
+                2.0 if isinstance(state, float) and state not in {0, 1} else state,
+            )
             # The key has the type because True equals 1.0, and the quantity because an entity's event can change that.
-            quantity = said.fields[name].quantity if name in said.fields else None
-            if (
-                key := (stream_id, event.event_type, name, type(sample), sample, quantity)
-            ) not in self._shown:
+            key = stream_id, reading, type(state), name in said.fields and said.fields[name].quantity
+            if key not in self._shown:
                 if len(self._shown) >= _CACHED_FIELDS:
                     self._shown.clear()
-                self._shown[key] = shown_value(
-                    stream_id, (event.event_type, name, sample), said, override, data
-                )
-            if self.includes(stream_id, field := self._shown[key]):
-                found[name] = Detected(state, word_for(field, state), is_alarming(field, state))
+                self._shown[key] = shown_value(stream_id, reading, said, override, data)
+            field = self._shown[key]
+            if self._is_other(field) and len(known) < LEAVES:
+                known.add(name)
+            if name in known and (self._is_other(field) or name not in self._names):
+                found[name] = self._detected(stream_id, field, state, is_described=bool(said.fields))
+        if known and len(self._fields) < MAX_SUBJECTS:
+            self._fields[stream_id] = known
         return found
 
+    def _detected(self, stream_id: str, field: ShownField, state: State, *, is_described: bool) -> Detected:
+        word = short(word_for(field, state))
+        why = self._why_left_out(stream_id, field)
+        if not (why or field.hazard in self.hazards or is_fault(state)):
+            if not is_described and stored_text(state).lower() in _ON:
+                return Detected(state, word, is_alarming=None, is_watched=False)
+            why = f"{word}, which is no detector's state"
+        if why:
+            return Detected(state, why, is_alarming=False, is_watched=False)
+        return Detected(state, word, is_alarming(field, state))
+
     def includes(self, stream_id: str, field: ShownField) -> bool:
-        """Return whether a field of a visible stream is one of these detectors, and remember why it is left out."""
-        if field.hazard not in self.hazards or (
+        """Return whether a field is one of these detectors, and is not left out."""
+        return self._is_other(field) and self._why_left_out(stream_id, field) is None
+
+    def _is_other(self, field: ShownField) -> bool:
+        # The alarm's own field counts too if its alarming state would not meet the condition, as 1 is not `true`.
+        return field.hazard in self.hazards and not (
             field.field in self._names and fires_for(self._condition, field)
+        )
+
+    def _why_left_out(self, stream_id: str, field: ShownField) -> str | None:
+        if self.is_hidden(stream_id, field.field):
+            return HIDDEN
+        if other := next(
+            (name for name, each in self._alarms.items() if watches(each, stream_id, field)), None
         ):
-            return False
-        other = next((name for name, each in self._alarms.items() if watches(each, stream_id, field)), None)
-        is_diagnostic = field.diagnostic and not self._is_announced(stream_id, field.field)
-        if len(self._detecting) < MAX_SUBJECTS:
-            self._detecting.add(stream_id)
-            if other:
-                self._left_out[stream_id] = f"is now watched by the alarm {short(other)}"
-            elif is_diagnostic:
-                self._left_out[stream_id] = "is a diagnostic, so it is no longer watched"
-        return not (other or is_diagnostic)
-
-    def _is_announced(self, stream_id: str, name: str) -> bool:
-        """Whether a field's class was announced and not overruled. Some devices call their detectors diagnostics."""
+            return f"now watched by the alarm {short(other)}"
+        # Some devices call their detectors diagnostics. So an announced class wins, unless an admin has overruled it.
         said, override = self._index.layers(stream_id)
-        is_overruled = name in override.fields and override.fields[name].diagnostic
-        return name in said.fields and bool(said.fields[name].quantity) and not is_overruled
+        is_announced = field.field in said.fields and said.fields[field.field].quantity
+        is_overruled = field.field in override.fields and override.fields[field.field].diagnostic
+        if field.diagnostic and (is_overruled or not is_announced):
+            return "a diagnostic, so it is no longer watched"
+        return None
 
-    def why_left_out(self, stream_id: str) -> str | None:
-        """Return the rest of a sentence that begins with a stream's title, if a detector of it may be left out."""
-        if self._index.layers(stream_id)[1].hidden:
-            return "is hidden, so it is no longer watched"
-        return self._left_out.get(stream_id)
+    def is_hidden(self, stream_id: str, field: str) -> bool:
+        """Return whether a field is left out because its tile is hidden, which the alarm's own field never is."""
+        override = self._index.overrides.get(stream_id)
+        return bool(override and override.hidden) and field not in self._names
 
     def note_state(self, stream_id: str, field: str, order: tuple[int, int], unjudged: str | None) -> None:
         """End the doubt about a detector's earlier state. `unjudged` describes this one, if it causes a doubt."""

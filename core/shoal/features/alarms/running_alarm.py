@@ -286,6 +286,8 @@ class RunningAlarm:
             # `announced` lists the watched streams that have had a description, and the new condition may watch others.
             # `silent` has the sensors that were reported as silent, and keeps those that are still watched.
             state.announced = ()
+            state.hazards = ()
+            state.alarming = {}
             state.silent = self._sensors.silent(rule.condition) if self._sensors else {}
             state.past = ()  # old incidents must not appear in charts of the new condition
         return state
@@ -404,6 +406,11 @@ class RunningAlarm:
         self._report_overflow(now_ms)
         if self._sensors is not None:
             self._store_survey(self._sensors)
+        if isinstance(probe, ValueProbe):
+            known = probe.sensors.detectors.learnt, probe.alarming(state.firing)
+            if known != (state.hazards, state.alarming):
+                state.hazards, state.alarming = known
+                self._changed()
         if self._stores_waits():
             self._store_waits(now_ms)
 

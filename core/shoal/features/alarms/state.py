@@ -82,8 +82,10 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     - `low_batteries`: the low batteries of a value alarm's sensors, by the streams that it watches.
     - `told_us`: when each firing subject was last notified, if the alarm has reminders.
     - `mutes`: the mutes by their subjects.
+    - `hazards`: what a value alarm is for, as far as only its sensors have revealed that.
+    - `alarming`: the fields for which an alarm for a hazard is firing, by their streams.
 
-    Earlier releases ignore `groups`, `announced`, `silent`, `untold`, `due` and `low_batteries`.
+    Earlier releases ignore `groups`, `announced`, `silent`, `untold`, `due`, `low_batteries`, `hazards` and `alarming`.
     `told_us` and `mutes` need feature level 8.
     `pending`, `overflow` and `past` are stored only at feature level 3 or higher.
     """
@@ -108,6 +110,8 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     low_batteries: dict[str, LowBattery] = {}
     told_us: dict[str, int] = {}
     mutes: dict[str, StoredMute] = {}
+    hazards: tuple[str, ...] = ()
+    alarming: dict[str, tuple[str, ...]] = {}
 
     @property
     def subjects(self) -> list[str]:

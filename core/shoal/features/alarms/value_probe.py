@@ -25,7 +25,7 @@ from shoal.features.alarms.detectors import is_unknown_state, names_of
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, Observation, short
 from shoal.features.alarms.event_probes import PAGE, REPLAYED_EVENTS, EventProbe
 from shoal.features.alarms.fields import Value
-from shoal.features.alarms.other_detectors import Detected
+from shoal.features.alarms.other_detectors import HIDDEN, Detected
 from shoal.features.alarms.probes import Sources
 from shoal.features.alarms.rules import ValueCondition
 from shoal.features.alarms.state import AlarmState
@@ -62,6 +62,12 @@ class ValueProbe(EventProbe[ValueCondition]):
         self._names = names_of(condition)
         self._timelines: dict[str, Timelines] = {}
         """A cache. Any entry may be dropped, because the stream's events can rebuild it."""
+        self._alarming = {
+            stream_id: dict.fromkeys(names, state.firing[stream_id].message)
+            for stream_id, names in state.alarming.items()
+            if stream_id in state.firing
+        }
+        """For a hazard, the fields that meet the condition, with their messages. Their events may have been removed."""
         self._withheld: dict[str, Observation] = {}
         """The last readings of streams that meet the condition, but may be retired. They count if that changes."""
         self._deletes: int | None = None
@@ -92,6 +98,7 @@ class ValueProbe(EventProbe[ValueCondition]):
             self._scan_again(reworded)
         if changed := self._detectors.take_changed():
             self._scan_again(changed)
+            self.sensors.reconsider(changed)
         if self._scanned_hazards != self._detectors.hazards:
             self._scanned_hazards = self._detectors.hazards
             self._timelines.clear()
@@ -155,7 +162,7 @@ class ValueProbe(EventProbe[ValueCondition]):
         # A stream may have been deleted and recreated, so rebuild its timeline when needed.
         self._timelines.clear()
         doubtful = self._doubts.stream_ids() | self._detectors.unjudged_streams()
-        for stream_id in filter(None, {*self.evaluator.holding, *self._withheld, *doubtful}):
+        for stream_id in filter(None, {*self.evaluator.holding, *self._withheld, *self._alarming, *doubtful}):
             if await self._store.streams.exists(stream_id, consistency="local"):
                 continue
             self._observe_now(stream_id, "was deleted", holds=False)
@@ -165,7 +172,8 @@ class ValueProbe(EventProbe[ValueCondition]):
                 self._scan_after = ""
                 self.scanning = True
             self._doubts.forget(stream_id)
-            self._detectors.forget(stream_id)
+            self._detectors.forget_doubts([stream_id])
+            self._alarming.pop(stream_id, None)
 
     async def _continue_scan(self) -> None:
         """Scan streams until none is left, or this poll's reads have added up to `SCAN_COST`."""
@@ -243,7 +251,6 @@ class ValueProbe(EventProbe[ValueCondition]):
             return {}
         self._doubts.has_events = True
         states = self._detectors.states_in(event)
-        # The alarm's own field is among them if its alarming state would not meet the condition, as 1 is not `true`.
         own = (
             None
             if states and states.keys() & self._names
@@ -251,9 +258,11 @@ class ValueProbe(EventProbe[ValueCondition]):
         )
         # The empty tuple stands for an object or an array.
         has_own_field = own not in {None, ()}
-        has_detector = bool(states) and any(each.is_alarming is not None for each in states.values())
-        if has_own_field or has_detector:
-            self.sensors.add(event, has_own_field=has_own_field, has_detector=has_detector)
+        judged = states and [
+            name for name, each in states.items() if each.is_watched and each.is_alarming is not None
+        ]
+        if has_own_field or judged:
+            self.sensors.add(event, judged, has_own_field=has_own_field)
         self.sensors.heard(event.stream_id)
         return {**states} if own is None else {self._names[0]: own, **states}
 
@@ -262,13 +271,36 @@ class ValueProbe(EventProbe[ValueCondition]):
 
         Events after `self.position` are ignored. Only the latest reading is passed on for evaluation.
         """
+        known = self._detectors.fields_of(stream_id)
+        timelines, ages_ms = await self._read_timelines(stream_id, start)
+        if any(timelines[name].since_us is not None for name in self._detectors.fields_of(stream_id) - known):
+            # The read has passed over the newer values of this field, which may show that it is no detector.
+            timelines, ages_ms = await self._read_timelines(stream_id, start)
+        before = self._alarming.get(stream_id, {})
+        for name in before.keys() - ages_ms.keys():
+            # Its event was removed, or lies too far back. Another field's all-clear must not end its incident.
+            is_hidden = self._detectors.is_hidden(stream_id, name)
+            message = f"{await self._title(stream_id)} is {HIDDEN}" if is_hidden else before[name]
+            timelines[name].add(Reading(EARLIEST_US, 0, not is_hidden, message))
+        self._cache_timelines(stream_id, timelines)
+        self._note_alarming(stream_id, timelines)
+        name = _deciding(timelines, next(iter(before or ages_ms), ""))
+        if name and (reading := timelines[name].latest) is not None:
+            if timelines[name].cleared_us > EARLIEST_US:
+                # A normal reading was found, so the events say how long the condition has held, not the saved state.
+                self.evaluator.move_wait(stream_id, 0)
+            held_ms = timelines[name].held_ms(reading.time_us)
+            self._observe(stream_id, reading, held_ms, ages_ms.get(name, 0), is_past=True)
+
+    async def _read_timelines(self, stream_id: str, start: int | None) -> tuple[Timelines, dict[str, int]]:
+        """Read a stream backward. Return its timelines, and the age of each field's latest reading, if it has one."""
         timelines: Timelines = defaultdict(Timeline)
+        ages_ms: dict[str, int] = {}
         now = await self._now()
-        latest: dict[str, Event] = {}
         remaining = REPLAYED_EVENTS if stream_id in self._searched_deeply else SEARCHED_EVENTS
-        # An older event may have a further detector, and that may be the one for which the alarm is firing.
-        for_detectors = REPLAYED_EVENTS if self.evaluator.holds(stream_id) else SEARCHED_EVENTS
-        for_detectors = for_detectors if self._detectors.hazards else 0
+        # Until the scan has seen a stream, any older event may have a further detector.
+        for_detectors = SEARCHED_EVENTS if self.scanning and self._detectors.hazards else 0
+        alarming = self._alarming.get(stream_id, {})
 
         def take(event: Event) -> int | None:
             """Add the next older event. Return the time back to which more are needed, or None to give up."""
@@ -278,33 +310,21 @@ class ValueProbe(EventProbe[ValueCondition]):
             for name, value in self._values(event).items():
                 reading = self._reading(event, name, value, time_of(event, now), timelines[name])
                 if reading is not None and timelines[name].add(reading):
-                    latest[name] = event
+                    ages_ms[name] = age_ms(event, now, just_arrived=False)
             for_detectors -= 1
-            if not latest:
+            if not ages_ms:
                 remaining -= 1
                 return EARLIEST_US if remaining else None
             if for_detectors > 0:
                 return EARLIEST_US
-            return min(timelines[name].needed_since_us(self._for_ms) for name in latest)
+            return min(timelines[name].needed_since_us(self._for_ms) for name in (*ages_ms, *alarming))
 
         await self._read_backward(stream_id, start, take)
         if not remaining:
             # The search has given up without a reading. The sensor may have failed before all these events, so
             # `sensors` is asked to find out whether the stream has ever had the field.
             self.sensors.consider(stream_id)
-        self._cache_timelines(stream_id, timelines)
-        name = _deciding(timelines, next(iter(latest), ""))
-        if latest and (reading := timelines[name].latest) is not None:
-            if timelines[name].cleared_us > EARLIEST_US:
-                # A normal reading was found, so the events say how long the condition has held, not the saved state.
-                self.evaluator.move_wait(stream_id, 0)
-            held_ms = timelines[name].held_ms(reading.time_us)
-            age = age_ms(latest[name], now, just_arrived=False)
-            self._observe(stream_id, reading, held_ms, age, is_past=True)
-        elif self._names[0] not in timelines and (why := self._detectors.why_left_out(stream_id)):
-            self.evaluator.forget(stream_id, f"{await self._title(stream_id)} {why}")
-            self._withheld.pop(stream_id, None)
-            self.sensors.reconsider(stream_id)
+        return timelines, ages_ms
 
     async def _evaluate_event(self, event: Event, values: Values) -> None:
         """Add a new event to its timelines. A late one can only change how long the condition has held."""
@@ -317,7 +337,8 @@ class ValueProbe(EventProbe[ValueCondition]):
             # The past matters only for a duration, for further detectors, or if this event may not be the latest usable
             # reading.
             is_usable = self._condition.compare(values.get(self._names[0])) is not None
-            if event.version and (self._for_ms or self._detectors.hazards or not (live and is_usable)):
+            has_others = stream_id in self._alarming or (self.scanning and self._detectors.hazards)
+            if event.version and (self._for_ms or has_others or not (live and is_usable)):
                 await self._rebuild_timelines(stream_id, event.version - 1)
             else:
                 self._cache_timelines(stream_id, defaultdict(Timeline))
@@ -342,6 +363,7 @@ class ValueProbe(EventProbe[ValueCondition]):
         newest = [name for name, reading in readings.items() if timelines[name].add(reading)]
         # If no field meets the condition any more, the all-clear names the one that did.
         timeline = timelines[_deciding(timelines, former)]
+        self._note_alarming(stream_id, timelines)
         if (latest := timeline.latest) is not None and newest:
             self._doubts.late.pop(stream_id, None)
             self._observe(stream_id, latest, held_ms, age_ms(event, now, just_arrived=self._started))
@@ -349,6 +371,21 @@ class ValueProbe(EventProbe[ValueCondition]):
         self._doubts.note_late(stream_id, self._now_ms())
         if latest is not None and timeline.since_us != since_us:
             self.evaluator.move_wait(stream_id, timeline.held_ms(latest.time_us))
+
+    def _note_alarming(self, stream_id: str, timelines: Timelines) -> None:
+        if self._detectors.hazards:
+            self._alarming.pop(stream_id, None)
+            found = {
+                name: each.latest.message
+                for name, each in timelines.items()
+                if each.latest and each.latest.holds
+            }
+            if found and len(self._alarming) < MAX_SUBJECTS:
+                self._alarming[stream_id] = found
+
+    def alarming(self, stream_ids: Collection[str]) -> dict[str, tuple[str, ...]]:
+        """Return the fields of these streams that report a hazard, which the next leader needs to know."""
+        return {name: (*sorted(self._alarming[name]),) for name in stream_ids if name in self._alarming}
 
     def _cache_timelines(self, stream_id: str, timelines: Timelines) -> None:
         if len(self._timelines) >= MAX_SUBJECTS:
@@ -379,9 +416,13 @@ class ValueProbe(EventProbe[ValueCondition]):
         is_latest = timeline.latest is None or timeline.latest[:2] < order
         if isinstance(value, Detected):
             wording = self.sensors.wording(stream_id, event.event_type, value.state, name)
-            message = f"{wording.name} is {short(value.word)}"
-            is_unjudged = value.is_alarming is None and is_latest
+            message = f"{wording.name} is {value.words}"
+            is_unjudged = value.is_alarming is None and value.is_watched and is_latest
             self._detectors.note_state(stream_id, name, order, message if is_unjudged else None)
+            if value.is_alarming is None and not value.is_watched:
+                # A detector that vanishes while it is wet may have drowned, so it stays as it was.
+                former = self._alarming.get(stream_id, {}).get(name)
+                return Reading(*order, former is not None, former or message)
             return None if value.is_alarming is None else Reading(*order, value.is_alarming, message)
         wording = self.sensors.wording(stream_id, event.event_type, value)
         self._detectors.learn(wording.field)

@@ -22,6 +22,7 @@ A stream that the alarm names without a pattern is never retired or a stray, and
 from __future__ import annotations
 
 import re
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from heapq import nsmallest
@@ -45,7 +46,7 @@ from shoal.features.alarms.views import Sensors
 from shoal.features.alarms.wording import Wording
 from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.descriptions.types import StreamDescription
-from shoal.model.series.latest import is_unusable
+from shoal.model.series.latest import is_fault, is_unusable
 from shoal.model.series.series import field_path, number_in
 from shoal.model.series.sieve import Sieve
 from shoal.sensors.guesses import BARE
@@ -106,8 +107,8 @@ class _Sensor:
     """Some ids of the sensors that share the stream, if several do."""
     has_field: bool = True
     """False until the stream is known to have had the alarm's field."""
-    has_detector: bool = False
-    """Whether it has had one of the alarm's other detectors."""
+    detectors: frozenset[str] = frozenset()
+    """The names of its fields that are among the alarm's other detectors."""
     is_stray: bool = False
     loss: Loss | None = None
     silent_us: int | None = None
@@ -168,7 +169,7 @@ class WatchedSensors:
         for name in low:
             self.consider(name)
         self.batteries = Batteries(self._store.name, self._namesakes, low)
-        self.detectors = OtherDetectors(condition, sources)
+        self.detectors = OtherDetectors(condition, state, sources)
         self._deletes = self._store.deletes
         # `_follow_descriptions` adds the streams whose descriptions have changed, and `reworded` takes them out.
         self._reworded: set[str] = set()
@@ -262,20 +263,20 @@ class WatchedSensors:
     @property
     def has_detectors(self) -> bool:
         """Whether any sensor has one of the alarm's other detectors."""
-        return any(each.has_detector for each in self._sensors.values())
+        return any(each.detectors for each in self._sensors.values())
 
-    def reconsider(self, stream_id: str) -> None:
-        """Stop watching a stream whose detectors are left out, unless the next survey finds the alarm's field in it."""
-        if stream_id in self._sensors:
-            self._sensors[stream_id] = _Sensor(has_field=False)
-            self._announced.discard(stream_id)
+    def reconsider(self, stream_ids: Iterable[str]) -> None:
+        """Let the next survey read these streams, whose detectors may have changed."""
+        for stream_id in self._sensors.keys() & stream_ids:
+            self._sensors[stream_id].due_ms = 0
 
-    def add(self, event: Event, *, has_own_field: bool, has_detector: bool) -> None:
-        """Watch the stream of an event that has the alarm's own field, or one of its other detectors."""
+    def add(self, event: Event, detectors: Collection[str], *, has_own_field: bool) -> None:
+        """Watch the stream of an event that has the alarm's own field, or some of its other `detectors`."""
         self.consider(event.stream_id)
         if sensor := self._sensors.get(event.stream_id):
             sensor.has_field = True
-            sensor.has_detector |= has_detector
+            if detectors:
+                sensor.detectors = sensor.detectors.union(detectors)
             sensor.version = max(sensor.version, event.version)
             if has_own_field and event.event_type not in sensor.types:
                 sensor.types = (*sensor.types, event.event_type)[:_NAMED_TYPES]
@@ -287,7 +288,8 @@ class WatchedSensors:
                 sensor.has_id |= own_id is not None
                 sensor.has_new_id = True
                 sensor.due_ms = min(sensor.due_ms, sensor.read_ms + min(sensor.pause_ms, BATCH_MS))
-            if (said := described_by(event)) != sensor.said:
+            # The probe also reads backward, and an entity's older events may describe it otherwise.
+            if event.version == sensor.version and (said := described_by(event)) != sensor.said:
                 sensor.said = said
                 sensor.field = None
                 self._wordings.clear()
@@ -496,11 +498,11 @@ class WatchedSensors:
         types = self._condition.types
         of_types = [each for each in stream.fields if not types or each.type in types]
         fields = [each for each in of_types if each.field in self._names]
-        detectors = [each for each in of_types if not stream.hidden and self.detectors.includes(name, each)]
+        detectors = self._follow_detectors(name, sensor, of_types)
         # A stream has one `ShownField` for each name and event type, and its `epoch_us` is the time of its value.
         old_field = sensor.field
         new_field = max(
-            fields or [each for each in detectors if each.alarm_state],
+            fields or detectors,
             key=lambda each: each.epoch_us,
             default=None,
         )
@@ -519,7 +521,6 @@ class WatchedSensors:
         }
         sensor.types = tuple(nsmallest(_NAMED_TYPES, in_use))
         sensor.has_field |= new_field is not None
-        sensor.has_detector |= new_field is not None and not fields
         if stream.incomplete == "indexing":
             sensor.due_ms = min(sensor.due_ms, sensor.read_ms + sensor.pause_ms)
         elif not (sensor.has_field or is_chosen):
@@ -529,6 +530,23 @@ class WatchedSensors:
         loss = await self._loss_of_stream(stream, sensor, streams)
         sensor.is_stray = not is_chosen and sensor.has_id and await self._is_stray(stream)
         return loss if is_chosen or not (stream.hidden or sensor.is_stray) else None
+
+    def _follow_detectors(self, name: str, sensor: _Sensor, fields: list[ShownField]) -> list[ShownField]:
+        """Return the other detectors among a sensor's `fields`. If it has lost them all, it may be forgotten."""
+        if not self.detectors.hazards:
+            return []
+        included = [each for each in fields if self.detectors.includes(name, each)]
+        detectors = [each for each in included if each.alarm_state]
+        # A detector that has failed or has lost its description is a lost sensor, of which the owner must hear.
+        is_removed = name in self._announced and not self._index.described(name).fields
+        gone = {
+            each.field for each in fields if each not in included and not (is_removed or is_fault(each.value))
+        }
+        if sensor.detectors and sensor.detectors <= gone:
+            sensor.has_field = False
+            self._announced.discard(name)
+        sensor.detectors = (sensor.detectors - gone).union(each.field for each in detectors)
+        return detectors
 
     async def _is_stray(self, stream: ShownStream) -> bool:
         """Whether a stream whose readings have an `id` is that of a radio that was heard only briefly."""

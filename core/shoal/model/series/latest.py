@@ -344,6 +344,11 @@ def _unusable_since_us(kind: Kind, samples: list[Sample], latest: Sample) -> int
     return later[-1].time_us if len(later) < KEPT_VALUES else latest.time_us
 
 
+def is_fault(value: Any) -> bool:
+    """Whether a value is blank, or a word with which a sensor may say that it has failed."""
+    return is_blank(value) or (isinstance(value, str) and _FAULT.search(value) is not None)
+
+
 def is_unusable(kind: Kind, value: Any) -> bool:
     """Whether a value is blank, or a word in place of a number or a boolean."""
     return is_blank(value) or (kind != "text" and number_in(value) is None)
