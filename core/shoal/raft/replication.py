@@ -152,25 +152,33 @@ class Replication:
                 self._send(node_id, progress, list(entries), progress.next_index - 1)
 
     def _send(self, node_id: str, progress: Progress, entries: list[Entry], prev_index: int) -> None:
-        self._state.send(node_id, self._message(prev_index, entries))
+        if not self._send_message(Append, node_id, prev_index, entries):
+            return
         progress.announced_commit = self._state.log.commit
         if entries:
             size = sum(len(entry.data) for entry in entries)
             progress.sent(entries[-1].index, size, self._state.now_ms)
 
-    def _message(self, prev_index: int, entries: list[Entry], kind: type[Append] = Append) -> Append:
+    def _send_message(self, kind: type[Append], node_id: str, prev_index: int, entries: list[Entry]) -> bool:
+        """Return whether it was sent. If the journal has dropped the entry `prev_index`, the member falls behind."""
         state = self._state
-        prev_term = state.log.term_at(prev_index) or 0
-        return kind(
+        # A member would take any other term than its own committed entry's for a fork.
+        if (prev_term := state.log.term_at(prev_index)) is None:
+            self.progress[node_id].fall_behind()
+            return False
+        commit = state.log.commit
+        message = kind(
             state.term,
             prev_index,
             prev_term,
             entries,
-            state.log.commit,
+            commit,
             self.read_round,
             state.timeout_ms,
             self.replicated,
         )
+        state.send(node_id, message)
+        return True
 
     @property
     def replicated(self) -> int:
@@ -197,9 +205,6 @@ class Replication:
             # not have reached the member yet.
             replicating = progress.mode is SendMode.REPLICATE
             prev_index = progress.matched if replicating else progress.next_index - 1
-            if state.log.term_at(prev_index) is None:
-                progress.fall_behind()
-                continue
             self._send(node_id, progress, [], prev_index)
             if state.now_ms - progress.moved_ms >= interval_ms:
                 self._ask_arrived(node_id, progress)
@@ -207,7 +212,7 @@ class Replication:
     def _ask_arrived(self, node_id: str, progress: Progress) -> None:
         """Ask whether the entries in flight were lost. The link or the member's disk may only be slow."""
         if progress.mode is SendMode.REPLICATE and progress.in_flight:
-            self._state.send(node_id, self._message(progress.next_index - 1, [], AskArrived))
+            self._send_message(AskArrived, node_id, progress.next_index - 1, [])
             progress.moved_ms = self._state.now_ms
 
     @property

@@ -60,6 +60,25 @@ def test_a_heartbeat_that_overtakes_fetched_entries_does_not_repeat_them() -> No
     assert cluster.boards["A"].fetches == [("B", 15)]
 
 
+def test_a_probed_member_is_not_asked_about_an_entry_that_the_journal_has_dropped_meanwhile() -> None:
+    """The leader no longer knows that entry's term, and the member would take a wrong one for a fork."""
+    cluster = Cluster(logs={name: [1] * 20 for name in "ABC"})
+    cluster.due("A")
+    cluster.deliver(rounds=4)
+    cluster.take(Append, to="B")  # The probe has the entry 22, and is slow.
+    cluster.cut("B")
+    for _ in range(3):
+        cluster.propose("A")
+    cluster.deliver()
+    cluster.compact("A", 24)
+    incarnation = cluster["A"].configuration.find("B").incarnation
+    cluster.cuts.clear()
+    cluster.inject("A", "B", Appended(cluster["A"].term, 21, 0, 0, 0, 0, 0, incarnation))
+    assert cluster.waiting(Append, to="B") == []
+    cluster.due("A")
+    assert cluster.waiting(Behind, to="B")
+
+
 def test_entries_fetched_for_another_index_or_another_log_are_not_sent() -> None:
     """A fetch is asynchronous, so the member's progress or the log may have changed when it completes."""
     cluster = led_from_the_journal()
