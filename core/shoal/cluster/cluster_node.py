@@ -227,6 +227,7 @@ class ClusterNode(Others):
         if not self.members.configuration.members:
             await self._bootstrap.begin(self._hello(), self.config.initial_cluster_size)
         self._on_change()
+        self._apply_tail_if_outside()
         self._tasks.start(self._tick())
         self._tasks.start(self._follow_interfaces(find_addresses))
         self._tasks.start(self._tokens.run())
@@ -296,6 +297,7 @@ class ClusterNode(Others):
 
     def _on_forked(self, leader: str) -> None:
         self._forked.contradicted_by(leader)
+        self._apply_tail_if_outside()
         self.transport.recheck()
 
     def _on_refused(self, node_id: str, refusal: Refusal) -> None:
@@ -304,6 +306,7 @@ class ClusterNode(Others):
 
     def _on_seen(self, seen: PeerSeen) -> None:
         self._forked.hear(seen)
+        self._apply_tail_if_outside()
         if self._forked.objection(seen) is not None:
             return  # What it says about the members is not true of this history.
         admission = self.members.admission
@@ -440,7 +443,8 @@ class ClusterNode(Others):
     def _apply_tail_if_outside(self) -> None:
         """If a fork has left this node outside the quorum, apply the entries that it does not know to be committed.
 
-        They may have been committed without its knowledge, so a local backup must include them.
+        They may have been committed without its knowledge, so a local backup must include them. The finding advises
+        that backup as soon as the node is outside, so this cannot wait for the next tick.
         """
         log = self._driver.core.log
         if log.commit < log.last_index and self._forked.is_outside:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import shutil
 
@@ -10,10 +11,12 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from shoal.cluster import stale_members
+from shoal.cluster import cluster_node, stale_members
 from shoal.cluster.announcement import decode_announcement
 from shoal.raft.history import after_fork
+from shoal.system.node_files import FORKS_FILE
 from tests.support.backup_directories import one_round
+from tests.support.fixtures.cli import run
 from tests.support.fixtures.cluster import in_process_cluster, voters
 from tests.support.fixtures.nodes import image
 from tests.support.waiting import containing, equal_to, eventually
@@ -55,7 +58,7 @@ def history(member):
     return member.node.node.store("main").history
 
 
-async def lose_events(cluster, *rolled_back):
+async def lose_events(cluster, *rolled_back, loses_power=None):
     """Stop a cluster that has the events 1 to 4, and set disks back to when it had only the first."""
     first = cluster.up["n1"]
     await append(first, 1)
@@ -72,6 +75,9 @@ async def lose_events(cluster, *rolled_back):
         lambda: len({each.node._driver.durable_index for each in cluster.up.values()}), equal_to(1)
     )
     before = history(first)
+    if loses_power:
+        snapshot(cluster, loses_power)
+        rolled_back += (loses_power,)
     for name in reversed(names):
         await cluster.stop(name)
     roll_back(cluster, *rolled_back)
@@ -123,6 +129,47 @@ async def test_the_survivor_keeps_its_events_and_the_quorum_begins_a_new_history
     assert (await read(survivor, "local"), await read(survivor)) == ([1, 2, 3, 4], 503)
     assert [await read(cluster.up[name]) for name in ("n2", "n3")] == [[1, *new]] * 2
     assert (history(survivor), history(cluster.up["n3"])) == (before, after)
+
+
+async def rescue(member, path):
+    """Return the events in a member's local backup, and whether the command has warned of missing ones."""
+    done = await asyncio.to_thread(run, "backup", str(path), "--local", "--url", member.http.url)
+    assert done.exit_code == 0, done.output
+    exported = await asyncio.to_thread(run, "export", f"{path}.jsonl", "--backup", str(path))
+    assert exported.exit_code == 0, exported.output
+    lines = map(json.loads, path.with_suffix(".jsonl").read_text().splitlines())
+    return [each["data"] for each in lines if "data" in each], "keep its data" in done.output
+
+
+@pytest.mark.slow
+async def test_a_rescue_has_the_last_append_before_a_power_cut_or_says_so(cluster, monkeypatch, tmp_path):
+    async def start_survivor():
+        roll_back(cluster, "n1")
+        with monkeypatch.context() as patch:
+            patch.setattr(cluster_node, "TICK_S", 3_600)  # The owner may be faster than its first tick.
+            survivor = await cluster.start("n1")
+            await asyncio.sleep(0)
+        return survivor
+
+    async def rescue_outside(name):
+        survivor = await start_survivor()
+        await eventually(lambda: read(survivor, "local"), equal_to([1, 2, 3, 4]))
+        assert survivor.node.view()["forked"] == ["n1"]
+        return await rescue(survivor, tmp_path / name)
+
+    await cluster.grow()
+    await lose_events(cluster, "n2", "n3", loses_power="n1")
+    monkeypatch.setattr(stale_members, "RETURN_S", 0.1)
+    assert await rescue(await start_survivor(), tmp_path / "alone") == ([1, 2, 3], True)
+    await cluster.stop("n1")
+    for name in ("n2", "n3"):
+        await cluster.start(name)
+    await append(await cluster.leader(), 10)
+    assert await rescue_outside("outside") == ([1, 2, 3, 4], False)
+    # After another power cut, it has saved the proof, but not the applied entry.
+    await cluster.close()
+    shutil.copy(tmp_path / "n1" / FORKS_FILE, tmp_path / "n1.image")
+    assert await rescue_outside("restarted") == ([1, 2, 3, 4], False)
 
 
 @pytest.mark.slow

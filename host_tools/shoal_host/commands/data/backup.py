@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import os
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import BinaryIO
 
 import click
 
-from shoal.errors import NoLeader, NoQuorum, NotFound, Timeout, Unreachable
-from shoal_host.admin.cluster_client import open_cluster
+from shoal.errors import NoLeader, NoQuorum, NotFound, ShoalError, Timeout, Unreachable
+from shoal_host.admin.cluster_client import ClusterClient, open_cluster
 from shoal_host.arguments.options import Target, examples, former_option, target_options
 from shoal_host.terminal.atomic_file import new_file, unwritable
 from shoal_host.terminal.exits import UNAVAILABLE, Failure, one_line
-from shoal_host.terminal.output import print_result
+from shoal_host.terminal.output import note, print_result
 from shoal_host.terminal.progress import ProgressBar
 from shoal_host.terminal.signals import run_until_signalled
 
@@ -100,6 +100,16 @@ def _since(path: Path) -> str:
         return encode_since(BackupFile(path, work.advance).since)
 
 
+async def _warn_of_unapplied_entries(client: ClusterClient) -> None:
+    """Warn if a node without a leader has entries whose commit it has not learnt of, as after a power cut."""
+    with suppress(ShoalError):  # The download reports a node that does not respond.
+        view = await client.view((await client.own_urls())[0])
+        if not view["leader"] and view["applied_index"] < view["last_index"]:
+            what = "has not applied its last log entries, so the backup may lack acknowledged events"
+            remedy = "keep its data, and repeat this once it has a leader or reports history-forked itself"
+            note(one_line(f"warning: {view['node_id']} {what}: {remedy}"))
+
+
 async def _download(
     target: Target, params: dict[str, str], path: Path, file: BinaryIO, work: ProgressBar
 ) -> str:
@@ -117,6 +127,8 @@ async def _download(
         digest.update(piece)
 
     async with open_cluster(target) as client:
+        if params.get("consistency") == "local":
+            await _warn_of_unapplied_entries(client)
         try:
             async with aclosing(download(client, params)) as pieces:
                 async for piece in pieces:
