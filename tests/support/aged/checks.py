@@ -57,6 +57,8 @@ def settle(cluster: Cluster) -> Board:
             alive = {member["id"] for member in view["members"] if member["alive"]}
             expect(roles == cluster.roles, view)
             expect(alive == {board.name for board in cluster.running}, view)
+            # A witness is listed as such before it votes, so only the quorum shows that it has caught up.
+            expect(view["quorum"]["alive"] == sum(roles[name] != "learner" for name in alive), view)
             expect(view["leader"] == views[0]["leader"], views)
             expect(cluster.roles.get(view["leader"]) == "voter" and view["leader"] in alive, view)
             expect(view["commit_index"] == views[0]["commit_index"], views)
