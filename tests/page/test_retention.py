@@ -49,7 +49,7 @@ def test_a_policy_shows_what_it_removes_before_it_is_saved(page, visit, store) -
     save(page)
     saved = store.retention.get("air-*")
     assert (saved.max_age_ms, saved.max_count, saved.roll_up_ms) == (30 * DAY_MS, None, HOUR_MS)
-    expect(page.get_by_text("intervals of 1 hour")).to_be_visible()
+    expect(page.get_by_text("intervals of 1 hour", exact=True)).to_be_visible()
     check_view(page, "retention")
     confirm(page.locator("section").first, "Remove", "Its roll-ups stay")
     assert [each.name for each in store.retention.list()] == ["air-?"]
