@@ -15,6 +15,7 @@ It builds the release from git's history, and writes the folder `COMMIT` beside 
     sealed.tar.xz, .json      a node's own backups with encrypted secrets, their key, and the secrets; from level 6 on
     sites.tar.xz              a site with an output, and an earlier backup of its target; from level 6 on
     forked.tar.xz             a data directory that knows of a fork from its backups; from level 7 on
+    projected.tar.xz          a data directory, and the tables and checkpoints of its projections; from 0.9.0 on
     log.tar.xz, log.json      a journal with every kind of command, their outcomes, and its expected HTTP responses
 
 From level 6 on, board.json and log.json also have the node's receipts.

@@ -65,6 +65,7 @@ def test_the_log_has_every_kind_of_command_that_was_released(commit: str, data_d
         "7f06faf": 27,
         "0ed3285": 27,
         "26e9a62": 27,
+        "7fdfafe": 27,
     }
     assert len(kinds) == counts[commit]
     assert kinds <= {kind.__name__ for kind in get_args(Command)}

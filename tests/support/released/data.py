@@ -27,6 +27,7 @@ DECIDED = "decided.xz"
 SEALED = "sealed"
 SITES = "sites"
 FORKED = "forked"
+PROJECTED = "projected"
 
 LEVELS = {
     "d7668b9": 1,
@@ -37,6 +38,7 @@ LEVELS = {
     "7f06faf": 6,
     "0ed3285": 7,
     "26e9a62": 8,
+    "7fdfafe": 8,
 }
 """The highest feature level that each release supports, in the order of the releases."""
 
@@ -60,6 +62,12 @@ def commits_below(level: int) -> list[str]:
 def commits_from(level: int) -> list[str]:
     """Return the recorded releases that support this feature level."""
     return [commit for commit in released_commits() if LEVELS[commit] >= level]
+
+
+def commits_since(first: str) -> list[str]:
+    """Return the release `first` and all later ones, for a feature that came without a new level."""
+    commits = [*LEVELS]
+    return commits[commits.index(first) :]
 
 
 def read(commit: str, name: str) -> Any:

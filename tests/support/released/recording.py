@@ -70,6 +70,7 @@ def keep(commit: str, release: Path | None) -> None:
         asyncio.run(_keep_sealed(commit, environ, Path(folder)))
         asyncio.run(_keep_sites(commit, environ, Path(folder)))
         asyncio.run(_keep_forked(commit, environ, Path(folder)))
+        asyncio.run(_keep_projected(commit, environ, Path(folder)))
         asyncio.run(_keep_log(commit, environ, Path(folder)))
         _keep_salvaged(commit, environ, Path(folder))
 
@@ -85,6 +86,11 @@ def _printed(module: str, environ: Mapping[str, str], *arguments: str) -> Any:
 async def decided_by(environ: Mapping[str, str], action: str, url: str, stream_id: str) -> Any:
     """Runs the program `decisions` with the client of a release."""
     return await asyncio.to_thread(_printed, "decisions", environ, action, url, stream_id)
+
+
+async def projected_by(environ: Mapping[str, str], url: str, file: str) -> Any:
+    """Runs the program `projections` with the client of a release."""
+    return await asyncio.to_thread(_printed, "projections", environ, url, file)
 
 
 def _shoal(environ: Mapping[str, str], *arguments: str) -> str:
@@ -289,6 +295,16 @@ async def _keep_forked(commit: str, environ: Mapping[str, str], folder: Path) ->
     image.rename(data_dir)
     await append_and_back_up("new")
     kept.pack(data_dir, commit, kept.FORKED)
+
+
+async def _keep_projected(commit: str, environ: Mapping[str, str], folder: Path) -> None:
+    """Records the tables of projections with their node's data directory, since a restore would be another history."""
+    projected = folder / "projected"
+    projected.mkdir()
+    async with _running(folder / "projecting", environ) as node:
+        await projected_by(environ, node.url, str(projected / "tables.db"))
+    (folder / "projecting").rename(projected / "board")
+    kept.pack(projected, commit, kept.PROJECTED)
 
 
 async def _keep_log(commit: str, environ: Mapping[str, str], folder: Path) -> None:
