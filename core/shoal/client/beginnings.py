@@ -1,4 +1,4 @@
-"""Asks a node where the streams of an export begin."""
+"""Asks a node where the streams of an export begin, and what it has removed."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ from shoal.client.transport import HttpTransport
 from shoal.errors import BodyTooLarge, NotFound, StreamNotFound, StreamTombstoned
 from shoal.model.event_json import ReadSnapshot
 from shoal.store.api import Store
-from shoal.store.common.beginnings import SNAPSHOT_BYTES, FirstEvent, Start, preference
+from shoal.store.common.beginnings import SNAPSHOT_BYTES, FirstEvent, RemovedPage, Start, preference
 from shoal.types import Consistency, Snapshot
 
 
 class _Start(msgspec.Struct):
     begins_at: int | None = None
     snapshot: ReadSnapshot | None = None
+    recreated: bool = False
 
 
 class _Starts(msgspec.Struct):
@@ -44,9 +45,24 @@ async def fetch_starts(
             raise
         return await _one_by_one(store, firsts, consistency)
     return [
-        Start(each.begins_at, None if each.snapshot is None else each.snapshot.snapshot())
+        Start(each.begins_at, None if each.snapshot is None else each.snapshot.snapshot(), each.recreated)
         for each in found.streams
     ]
+
+
+async def fetch_removed(
+    transport: HttpTransport, after: str, consistency: Consistency | None
+) -> RemovedPage | None:
+    """Return a page of the types and tags of removed events, or None if the node's release cannot list them."""
+    request = Request(
+        "GET", "/export/removed", params={"after": after} if after else {}, consistency=consistency
+    )
+    try:
+        return await transport.fetch(request, RemovedPage)
+    except NotFound as error:
+        if not lacks_route(error):
+            raise
+        return None
 
 
 async def _one_by_one(
@@ -60,7 +76,8 @@ async def _one_by_one(
         # If the stream has changed meanwhile, the export finds out at its end what has happened.
         with suppress(NotFound, StreamNotFound, StreamTombstoned):
             page = await store.streams.read_page(first.stream_id, None, 1, consistency=consistency)
-            start = Start(page.begins_at)
+            is_first = page.events[0].version == first.version
+            start = Start(page.begins_at, recreated=is_first and page.begins_at is None)
             if page.begins_at == first.version:
                 start = Start(page.begins_at, await _covering(store, first, page.version, consistency))
         starts.append(start)

@@ -20,7 +20,7 @@ from shoal.base.clock import Clock, SystemClock
 from shoal.base.ids import EventIds
 from shoal.base.tagged import read_tag
 from shoal.client import wire
-from shoal.client.beginnings import fetch_starts
+from shoal.client.beginnings import fetch_removed, fetch_starts
 from shoal.client.calls import Options, Request, ignore_tail_change
 from shoal.client.causation import RemoteCausation
 from shoal.client.environment import token_of, urls_of
@@ -53,7 +53,8 @@ from shoal.store.api import (
 from shoal.store.api.aggregation import AggregateRequest, Aggregation
 from shoal.store.api.series_request import SeriesRequest, in_turns, local_time, warned_if_sampled
 from shoal.store.common.arguments import plain_arguments
-from shoal.store.common.beginnings import FirstEvent, Start
+from shoal.store.common.beginnings import FirstEvent, RemovedPage, Start
+from shoal.store.common.imports import Batch, Placed
 from shoal.types import CBOR, AggregateResult, Consistency, Moment
 
 if TYPE_CHECKING:
@@ -129,6 +130,14 @@ class RemoteStore(AsyncOnly):
 
     async def _starts(self, firsts: Sequence[FirstEvent], consistency: Consistency | None) -> list[Start]:
         return await fetch_starts(self._transport, self, firsts, consistency)
+
+    async def _removed(self, after: str, consistency: Consistency | None) -> RemovedPage | None:
+        return await fetch_removed(self._transport, after, consistency)
+
+    async def _import(self, batch: Batch) -> Placed:
+        from shoal.client.imports import send_batch
+
+        return await send_batch(self._transport, batch)
 
     async def aggregate(
         self,

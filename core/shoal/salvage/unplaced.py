@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from shoal.base.portable.files import open_file, set_mode, sync_all
 from shoal.errors import ShoalError
 from shoal.model.encoding.names import check_stream_id
+from shoal.model.event_copies import as_new
 from shoal.model.machine.payload import prepare
 from shoal.model.machine.stored_ids import encode_tags
 from shoal.salvage.backups.earlier import EarlierStore
@@ -35,7 +36,6 @@ from shoal.storage.engine.store_db import StoreDb
 from shoal.storage.tables.event_row import EventRow
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.store.transfer.export_file import Header, Writer
-from shoal.store.transfer.importing import as_new
 from shoal.system.ownership import give_to_owner, if_supported
 from shoal.types import LOST_MARK, MAX_VERSION, Event, Limits, timestamp
 

@@ -17,11 +17,13 @@ from shoal.store.api import Series, Store, documented_by
 from shoal.store.api.aggregation import AggregateRequest, Aggregation
 from shoal.store.api.series_request import SeriesRequest, warned_if_sampled
 from shoal.store.common.arguments import plain_arguments
-from shoal.store.common.beginnings import SNAPSHOT_BYTES, FirstEvent, Start
+from shoal.store.common.beginnings import PAGE_NAMES, SNAPSHOT_BYTES, FirstEvent, RemovedPage, Start
+from shoal.store.common.imports import Batch, Placed
 from shoal.store.common.time_bounds import check_bounds
 from shoal.store.copies import LocalCopies
 from shoal.store.descriptions import LocalDescriptions
 from shoal.store.documents import PrivateDocument, RevisedDocuments
+from shoal.store.imports import LocalImports
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.stream_reads import read_payloads
 from shoal.store.retention import LocalRetention
@@ -59,6 +61,7 @@ class LocalStore:
         self.retention = LocalRetention(context, self.streams)
         self.documents = RevisedDocuments(context)
         self.copies = LocalCopies(context, self.documents)
+        self.imports = LocalImports(context, self.streams)
         self.descriptions = LocalDescriptions(context, self.documents, self.streams)
         context.descriptions = self.descriptions.index
         self.streams.on_hard_delete = self.descriptions.forget
@@ -125,6 +128,20 @@ class LocalStore:
             left_bytes -= sum(each.size_bytes for each in starts)
             found += starts
         return found
+
+    async def _removed(self, after: str, consistency: Consistency | None) -> RemovedPage:
+        context = self._context
+        await context.read_barrier(consistency)
+        names = await context.read_applied(context.queries.removed_names, after, PAGE_NAMES)
+        return RemovedPage(
+            [name for kind, name in names if kind == "type"],
+            [name for kind, name in names if kind == "tag"],
+            not after and await context.read_applied(context.queries.has_deleted_streams),
+            ":".join(names[-1]) if len(names) == PAGE_NAMES else None,
+        )
+
+    async def _import(self, batch: Batch) -> Placed:
+        return await self.imports.append_batch(batch)
 
     def private_document(self, name: str) -> PrivateDocument:
         """Return a replicated document for the leader's internal state. It is writable only in the current term."""

@@ -101,6 +101,25 @@ class AppendSkipping(AppendExtended, frozen=True, tag=23):
     """An append that skips events which are already stored in their streams. Requires feature level 3."""
 
 
+class FirstVersion(_Logged, frozen=True):
+    """The version that a copied event has in its original. `is_shortened` says that the copy lacks earlier events."""
+
+    version: int
+    is_shortened: bool
+
+
+class ImportEvents(AppendSkipping, frozen=True, tag=30):
+    """Append copies of another store's events in their order, and skip those that are known. Requires feature level 9.
+
+    `writes` may be empty, and may name a stream more than once. A stream without events begins as its item in
+    `beginnings` says. `removed_types` and `removed_tags` are names that the other store's removed events had.
+    """
+
+    beginnings: dict[str, FirstVersion] = {}
+    removed_types: list[str] = []
+    removed_tags: list[str] = []
+
+
 def append_command(
     store: str,
     writes: list[Write],
@@ -434,6 +453,7 @@ Command = (
     Append
     | AppendExtended
     | AppendSkipping
+    | ImportEvents
     | AppendAndSave
     | DeleteStream
     | SaveSnapshot

@@ -15,7 +15,7 @@ import msgspec
 from shoal.errors import InvalidRequest, StorageError
 
 FIRST_LEVEL: Final = 1
-LATEST_LEVEL: Final = 8
+LATEST_LEVEL: Final = 9
 
 CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
     2: (
@@ -79,6 +79,10 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
     8: (
         "An alarm can send reminders (`--remind`), and can be muted (`shoal alarm mute`).",
         "An input can name streams after the fields of its messages (`--stream-template 'radio/{data.id}'`).",
+    ),
+    9: (
+        "An import or an adoption keeps the versions of a stream that lacks its first events, and records that lack.",
+        "An import keeps the types and tags of removed events, so that conditions and queries still notice them.",
     ),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""
@@ -185,6 +189,9 @@ REMINDERS_AND_MUTES: Final = 8
 
 FIELDS_IN_TEMPLATES: Final = 8
 """From this level on, the `stream_template` of an input can name fields of the message."""
+
+IMPORTS: Final = 9
+"""From this level on, the `ImportEvents` command is available."""
 
 
 class LevelStatus(msgspec.Struct, frozen=True):

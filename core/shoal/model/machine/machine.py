@@ -14,8 +14,8 @@ Nothing here uses a clock, a file or randomness. The caller fetches the stored s
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Protocol
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Protocol, cast
 
 import msgspec
 
@@ -38,6 +38,7 @@ from shoal.model.machine.commands import (
     CutStream,
     DeleteSnapshots,
     DeleteStream,
+    ImportEvents,
     RemoveRetention,
     RemoveRollUps,
     RollUpAndCut,
@@ -50,8 +51,15 @@ from shoal.model.machine.commands import (
 from shoal.model.machine.deleted_ids import cut, delete
 from shoal.model.machine.duplicates import all_skipped, duplicate_of, with_skipped, without_known
 from shoal.model.machine.expected_version import actual_version, check_expected_version
-from shoal.model.machine.feature_levels import DELETED_IDS_REFUSED, LATEST_LEVEL, ROLL_UPS, require_level
+from shoal.model.machine.feature_levels import (
+    DELETED_IDS_REFUSED,
+    IMPORTS,
+    LATEST_LEVEL,
+    ROLL_UPS,
+    require_level,
+)
 from shoal.model.machine.head import Head, require_live, successive_heads
+from shoal.model.machine.imports import begun, imported, unknown_events
 from shoal.model.machine.removed_positions import Removed
 from shoal.model.machine.retention_policies import with_archive, with_policy, without_policy
 from shoal.model.machine.roll_ups import RollUpsChanged, RollUpsOutdated, change_of, roll_up_ms_of
@@ -155,6 +163,21 @@ class StreamCut(msgspec.Struct, frozen=True, gc=False):
     roll_ups: RollUpsChanged | None = None
 
 
+class NamesRemoved(msgspec.Struct, frozen=True, gc=False):
+    """Types and tags of events that another store has removed. Conditions must allow for them as after a cut."""
+
+    removed: Removed
+
+
+class EventsImported(msgspec.Struct, frozen=True, gc=False):
+    """The effect of an `ImportEvents`, whose `parts` must be stored in one transaction.
+
+    A stream that skips versions is cut while it has no events, and then gets its rows.
+    """
+
+    parts: list[StreamCut | NamesRemoved | RowsAppended]
+
+
 class PoliciesChanged(msgspec.Struct, frozen=True, gc=False):
     """The retention policies that are in force now."""
 
@@ -195,6 +218,8 @@ Change = (
     RowsAppended
     | StreamDeleted
     | StreamCut
+    | NamesRemoved
+    | EventsImported
     | RollUpsChanged
     | PoliciesChanged
     | SnapshotSaved
@@ -219,7 +244,7 @@ StoreCommand = (
 
 
 def simple_changes(changes: Sequence[Change]) -> Iterator[Change]:
-    """Yield the changes, expanding each `DocumentSaved` into its component changes.
+    """Yield the changes, expanding each `DocumentSaved` and `EventsImported` into its component changes.
 
     Only the last revision of a document is saved, so that the appends between its revisions can share a statement.
     """
@@ -231,6 +256,8 @@ def simple_changes(changes: Sequence[Change]) -> Iterator[Change]:
             if change is last[document_id := change.saved.command.stream_id]:
                 yield SnapshotsDeleted(document_id, None)
                 yield change.saved
+        elif isinstance(change, EventsImported):
+            yield from change.parts
         else:
             yield change
 
@@ -257,6 +284,9 @@ def decide(
     """Compute a command's effect at feature level `level`, and update `state`. Raises ShoalError to refuse it."""
     if isinstance(command, AppendAndSave):
         return _append_and_save(state, view, command, clock_us, reading_us)
+    if isinstance(command, ImportEvents):
+        require_level(level, IMPORTS, "this import")
+        return _import(state, view, command, clock_us, reading_us)
     if isinstance(command, Append):
         return _append(state, view, command, clock_us, reading_us, level)
     if isinstance(command, CutStream | RemoveRollUps | PolicyCommand):
@@ -348,10 +378,7 @@ def _append_and_save(
     if (revision := view.revision(document.stream_id)) != document.version - 1:
         raise WrongExpectedVersion(document.stream_id, document.version - 1, revision)
     writes: list[Write] = [*command.writes]
-    heads = [view.head(write.stream_id) for write in writes]
-    for write, head in zip(writes, heads, strict=True):
-        if head is not None and head.tombstoned:
-            raise StreamTombstoned(write.stream_id)
+    heads = _writable_heads(view, writes)
     stored = [_stored_ids(view, write) for write in writes]
     freed = _free_deleted_ids(state, command, heads, stored)
     for write, found in zip(writes, stored, strict=True):
@@ -362,6 +389,64 @@ def _append_and_save(
     rows = _record(state, writes, [*successive_heads(writes, heads)], epoch_us, reading_us).change
     appended = msgspec.structs.replace(rows, freed=freed) if isinstance(rows, RowsAppended) else None
     return Decision(DocumentSaved(SnapshotSaved(document, epoch_us), appended), None)
+
+
+def _writable_heads(view: View, writes: Sequence[Write]) -> list[Head | None]:
+    heads = [view.head(write.stream_id) for write in writes]
+    for write, head in zip(writes, heads, strict=True):
+        if head is not None and head.tombstoned:
+            raise StreamTombstoned(write.stream_id)
+    return heads
+
+
+def _import(state: StoreState, view: View, command: ImportEvents, clock_us: int, reading_us: int) -> Decision:
+    """Apply an `ImportEvents`. Nothing changes `state` before the last check has passed."""
+    sent: list[Write] = [*command.writes]
+    heads = _writable_heads(view, sent)
+    stored = [_stored_ids(view, write) for write in sent]
+    freed = _free_deleted_ids(state, command, heads, stored)
+    writes: list[Write] = [*map(unknown_events, command.writes, stored, heads)]
+    for write, head in zip(writes, heads, strict=True):
+        if write.events and write.expected_version != ANY_VERSION:
+            check_expected_version(write, head)
+    epoch_us = next_epoch_us(state, clock_us)
+    cuts = _skip_versions(state, view, command, {each.stream_id for each in writes if each.events}, epoch_us)
+    skipped_to = max((each.removed.position for each in cuts), default=0)
+    cut_heads = {each.stream_id: each.head for each in cuts}
+    heads = [cut_heads.get(write.stream_id, head) for write, head in zip(writes, heads, strict=True)]
+    recorded = _record(state, writes, [*successive_heads(writes, heads)], epoch_us, reading_us)
+    result = cast("AppendedMany", recorded.result)
+    parts: list[StreamCut | NamesRemoved | RowsAppended] = [*cuts]
+    rows: list[Row] = []
+    if isinstance(recorded.change, RowsAppended):
+        rows = recorded.change.rows
+        parts.append(msgspec.structs.replace(recorded.change, freed=freed))
+        result = with_skipped(result, sent, writes) if any(map(any, stored)) else result
+    elif sent:
+        result = all_skipped(sent, stored, [*map(actual_version, heads)]) or result
+    # Without a missing beginning, the names count as removed at the store's first position. A repeated import thus does
+    # not stop the readers that have passed them. An empty store has no position for them.
+    position = skipped_to or min(1, state.position)
+    if position and (command.removed_types or command.removed_tags):
+        names = (dict.fromkeys(each, position) for each in (command.removed_types, command.removed_tags))
+        parts.append(NamesRemoved(Removed(position, *names)))
+    return Decision(EventsImported(parts) if parts else None, imported(result, stored, rows))
+
+
+def _skip_versions(
+    state: StoreState, view: View, command: ImportEvents, growing: Collection[str], epoch_us: int
+) -> list[StreamCut]:
+    """Move those of the `growing` streams that have no events to their beginnings, and advance `state`."""
+    cuts = []
+    for stream_id, wanted in command.beginnings.items():
+        if stream_id not in growing or (head := view.head(stream_id) or Head(NO_STREAM)).live:
+            continue
+        after = begun(head, wanted, state.position, epoch_us, state.deleted_ids)
+        if after is not None and after.deletion is not None:
+            state.position += after.version - head.version
+            state.deleted_ids = after.deletion.total
+            cuts.append(StreamCut(stream_id, after, Removed(state.position if wanted.is_shortened else 0)))
+    return cuts
 
 
 def _record(

@@ -50,7 +50,7 @@ def merge_removed(parts: Iterable[Removed]) -> Removed:
     first, *others = [*parts] or [NOTHING_REMOVED]
     position = first.position
     types = first.types.copy()
-    tags = first.tags.copy()
+    tags = first.tags.copy() if any(part.tags for part in others) else first.tags
     for part in others:
         position = max(position, part.position)
         for known, more in ((types, part.types), (tags, part.tags)):

@@ -101,7 +101,8 @@ def removed_duplicate(event: ProposedEvent, removed: StoredId) -> StoredId:
     payload = (event.data, event.content_type, event.metadata, event.metadata_type)
     content = (event.event_type, *payload, tags, event.occurred_us)
     same = stored_digest(content) == removed.stored
-    return StoredId(removed.version, removed.position, exact=digest_of(event, exact=True) if same else b"")
+    exact = digest_of(event, exact=True) if same else b""
+    return StoredId(removed.version, removed.position, exact=exact, stored=removed.stored)
 
 
 def stored_digest(content: Sequence[Any]) -> bytes:

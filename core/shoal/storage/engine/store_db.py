@@ -29,6 +29,7 @@ import msgspec
 from shoal.model.machine.head import Head
 from shoal.model.machine.machine import (
     Change,
+    NamesRemoved,
     PoliciesChanged,
     RowsAppended,
     SnapshotSaved,
@@ -203,6 +204,9 @@ class StoreDb:
                         self.db.meta["roll_up_ms"] = _encode_policies(state.roll_up_ms)
                 case StreamCut():
                     self._cut(change, index)
+                case NamesRemoved():
+                    save_removed(self.db.connection, change.removed)
+                    self.rows_written += len(change.removed.types) + len(change.removed.tags)
                 case RollUpsChanged():
                     self._save_roll_ups(change, index)
                     self.db.meta["roll_up_removals"] = state.roll_up_removals
@@ -415,7 +419,10 @@ class StoreDb:
 
     def _cut(self, change: StreamCut, index: int) -> None:
         head = change.head
-        number, _ = self._put_head(change.stream_id, head)
+        number, last_hash = self._put_head(change.stream_id, head)
+        if not head.live and head.deletion is not None:
+            # An import has skipped versions. They have no rows, so the hash chain continues from where it ended.
+            save_deletion(self.db.connection, number, head.version, last_hash, head.deletion)
         if change.roll_ups is not None:
             self._save_roll_ups(change.roll_ups, index)
         execute = self.db.connection.execute

@@ -28,7 +28,7 @@ from shoal.storage.queries.parked import (
 from shoal.storage.queries.placeholders import count_placeholders, is_placeholder
 from shoal.storage.queries.places import first_possible
 from shoal.storage.queries.related import related_rows
-from shoal.storage.queries.removals import cut_streams, has_cut, removable
+from shoal.storage.queries.removals import cut_streams, has_cut, has_deleted_streams, removable, removed_names
 from shoal.storage.queries.retention import (
     changed_streams,
     few_streams,
@@ -71,6 +71,7 @@ __all__ = [
     "first_within",
     "greatest_uuid",
     "has_cut",
+    "has_deleted_streams",
     "has_expired",
     "head",
     "head_and_rows",
@@ -93,6 +94,7 @@ __all__ = [
     "related_rows",
     "removable",
     "removed_match",
+    "removed_names",
     "replaying",
     "roll_up_page",
     "series",

@@ -92,6 +92,24 @@ def has_cut(connection: apsw.Connection, definition: Definition) -> bool:
     return bool(connection.execute(sql, bindings).get)
 
 
+@reads(no_payloads)
+def removed_names(connection: apsw.Connection, after: str, count: int) -> list[tuple[str, str]]:
+    """Return the next `count` of the types and tags that removed events had, as (kind, name) in ascending order.
+
+    `after` is the last one that the caller has, written as `kind:name`, or is empty.
+    """
+    kind, _, name = after.partition(":")
+    sql = "SELECT kind, name FROM removed WHERE (kind, name) > (?, ?) AND kind != 'any' ORDER BY kind, name LIMIT ?"
+    return [*connection.execute(sql, (kind, name, count))] if has_deletions(connection) else []
+
+
+@reads(no_payloads)
+def has_deleted_streams(connection: apsw.Connection) -> bool:
+    """Return whether any stream was deleted, and has no events since."""
+    sql = "SELECT 1 FROM stream WHERE (tombstoned OR version < visible_from) AND substr(name, 1, 1) <> '$' LIMIT 1"
+    return bool(connection.execute(sql).get)
+
+
 def _types_and_tags(selection: EventFilter) -> Query:
     # A query matches if any of its items does, and an item requires all of its tags.
     if selection.tags and selection.tags_match == "any":

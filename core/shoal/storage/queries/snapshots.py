@@ -89,9 +89,13 @@ def starts(connection: apsw.Connection, firsts: Sequence[FirstEvent], max_bytes:
     found = []
     for first in firsts:
         stream_head = head(connection, first.stream_id)
-        begins_at = stream_head.begins_at if stream_head is not None and stream_head.live else None
+        if stream_head is None or not stream_head.live:
+            found.append(Start())
+            continue
+        begins_at = stream_head.begins_at
         covering = _covering(connection, first) if begins_at == first.version else []
-        found.append(Start(begins_at, min(covering, key=preference, default=None)))
+        recreated = stream_head.recreated_from == first.version
+        found.append(Start(begins_at, min(covering, key=preference, default=None), recreated))
         max_bytes -= found[-1].size_bytes
         if max_bytes <= 0:
             break

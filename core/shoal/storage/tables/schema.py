@@ -154,7 +154,8 @@ STORE_MIGRATIONS: tuple[str, ...] = (
         PRIMARY KEY (stream, life)
     ) WITHOUT ROWID
     """,
-    # Levels 5 to 8 change no table. The schema version tells a salvage the level if the catalogue is destroyed.
+    # Levels 5 to 9 change no table. The schema version tells a salvage the level if the catalogue is destroyed.
+    "",
     "",
     "",
     "",
@@ -201,6 +202,8 @@ CATALOG_MIGRATIONS: tuple[str, ...] = (
     "",
     # Feature level 8: older releases cannot decode the reminders of alarms, and would ignore their mutes.
     "",
+    # Feature level 9: older releases cannot decode the log entries of an import.
+    "",
 )
 
 TOKENS: Final = "tokens"
@@ -234,6 +237,7 @@ SCHEMAS: Final[Mapping[int, Schemas]] = {
     6: Schemas(6, 8),
     7: Schemas(7, 9),
     8: Schemas(8, 10),
+    9: Schemas(9, 11),
 }
 """The schema versions of the catalogue and of a store's database at each feature level.
 

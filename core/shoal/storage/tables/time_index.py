@@ -10,6 +10,7 @@ is indexed, and after the level is raised, existing blocks are indexed gradually
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Final, NamedTuple
 
 import apsw
@@ -84,15 +85,24 @@ def add_blocks(connection: apsw.Connection, position: int) -> bool:
     full = (position + 1) // BLOCK
     # An empty index begins at the newest full block, and grows backwards.
     first, last = _known(connection) or (full, full - 1)
-    older = range(first - 1, max(-1, first - 1 - STEP_BLOCKS), -1)
-    for block in (*range(last + 1, full), *older):
+    older = [*islice(_blocks_down(connection, first - 1, 0), STEP_BLOCKS)]
+    for block in (*reversed([*_blocks_down(connection, full - 1, last + 1)]), *older):
         connection.execute(
             f"INSERT INTO clock_block SELECT ?, min({_RECORDED_US}), max({_RECORDED_US}) "  # noqa: S608 - constants
             "FROM event e WHERE e.position BETWEEN ? AND ?",
             (block, block * BLOCK, block * BLOCK + BLOCK - 1),
         )
-    # `first` is also the number of older blocks that were missing.
-    return first > len(older)
+    return bool(older) and older[-1] > 0
+
+
+def _blocks_down(connection: apsw.Connection, block: int, lowest: int) -> Iterator[int]:
+    """Yield the blocks from `block` down to `lowest`. Empty ones in between need no row, and there may be millions."""
+    while block > lowest:
+        yield block
+        below = connection.execute("SELECT max(position) FROM event WHERE position < ?", (block * BLOCK,)).get
+        block = max(lowest, (below or 0) // BLOCK)
+    if block == lowest:
+        yield block
 
 
 def lacks_blocks(connection: apsw.Connection, position: int) -> bool:
@@ -109,7 +119,7 @@ def has_times(connection: apsw.Connection) -> bool:
 
 
 def _known(connection: apsw.Connection) -> tuple[int, int] | None:
-    """Return the first and the last block number in the time index, which has no gaps, or None if it is empty."""
+    """Return the first and the last block number in the time index, or None. It lacks no event between them."""
     first, last = connection.execute(
         "SELECT (SELECT min(block) FROM clock_block), (SELECT max(block) FROM clock_block)"
     ).get

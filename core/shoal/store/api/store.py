@@ -16,8 +16,9 @@ from shoal.store.api.series import Series
 from shoal.store.api.snapshots import Snapshots
 from shoal.store.api.streams import Streams
 from shoal.store.api.subscriptions import Subscriptions
-from shoal.store.common.beginnings import FirstEvent, Start
+from shoal.store.common.beginnings import FirstEvent, RemovedPage, Start
 from shoal.store.common.causation_api import Causation
+from shoal.store.common.imports import Batch, Placed
 from shoal.types import (
     AggregateResult,
     Appended,
@@ -144,6 +145,12 @@ class Store(Protocol):
 
     async def _starts(self, firsts: Sequence[FirstEvent], consistency: Consistency | None) -> list[Start]:
         """Tell an export where up to `MOST_STREAMS` streams begin. The answer may end after any stream."""
+
+    async def _removed(self, after: str, consistency: Consistency | None) -> RemovedPage | None:
+        """Tell an export what was removed, from "" on. None if the node is too old to say. Raises Forbidden."""
+
+    async def _import(self, batch: Batch) -> Placed:
+        """Store a batch of an import. Below feature level 9, raises InvalidRequest with the pointer `feature_level`."""
 
     async def aggregate(
         self,

@@ -1,4 +1,4 @@
-"""What an export asks about the streams whose first exported event may follow removed ones."""
+"""What an export asks about removed events: where they make its streams begin, and which types and tags they had."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ MOST_STREAMS: Final = 1_000
 """How many streams one request may name."""
 SNAPSHOT_BYTES: Final = 1024 * 1024
 """An answer ends with the snapshot that reaches this total. The caller asks again for the remaining streams."""
+PAGE_NAMES: Final = 5_000
 
 _Number = Annotated[int, Meta(ge=0, le=MAX_VERSION)]
 
@@ -27,16 +28,33 @@ class FirstEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Start(NamedTuple):
-    """Where a shortened stream begins. If that is at the `FirstEvent`, a `snapshot` may cover the removed events."""
+    """Where a shortened stream begins. If that is at the `FirstEvent`, a `snapshot` may cover the removed events.
+
+    `recreated` says that the stream was deleted, and began again with the `FirstEvent`.
+    """
 
     begins_at: int | None = None
     snapshot: Snapshot | None = None
+    recreated: bool = False
 
     @property
     def size_bytes(self) -> int:
         """The size of the snapshot."""
         snapshot = self.snapshot
         return 0 if snapshot is None else len(snapshot.data_raw) + len(snapshot.metadata_raw or b"")
+
+
+class RemovedPage(msgspec.Struct, frozen=True):
+    """Some of the types and tags of the events that retention or scavenging has removed from any stream.
+
+    An empty type stands for placeholders of lost events. `next` is the `after` of the next page, or null on the last
+    one. Only the first page says whether the store `has_deleted_streams`.
+    """
+
+    types: list[str]
+    tags: list[str]
+    has_deleted_streams: bool
+    next: str | None
 
 
 def preference(snapshot: Snapshot) -> tuple[bool, int]:

@@ -44,7 +44,7 @@ from shoal.model.machine.commands import (
 )
 from shoal.model.machine.feature_levels import FIRST_LEVEL, require_supported
 from shoal.model.machine.head import Head
-from shoal.model.machine.machine import Change, StoreState, decide
+from shoal.model.machine.machine import Change, EventsImported, StoreState, decide
 from shoal.model.machine.plain_appends import decide_plain
 from shoal.model.machine.stored_ids import StoredId
 from shoal.model.machine.subscriptions import SubscriptionState
@@ -137,8 +137,9 @@ class _View:
         """The changes that the current log entry has made to the store so far."""
 
     def apply(self, index: int, change: Change) -> None:
-        self.memory.apply(index, change)
-        self.changes.append(change)
+        for each in change.parts if isinstance(change, EventsImported) else (change,):
+            self.memory.apply(index, each)
+            self.changes.append(each)
 
     def head(self, stream_id: str) -> Head | None:
         try:

@@ -19,7 +19,15 @@ import msgspec
 
 from shoal.base.futures import fail
 from shoal.errors import NotFound, ShoalError, Timeout, TooBusy
-from shoal.model.machine.commands import Append, Command, CreateStore, CutStream, DeleteStream, DropStore
+from shoal.model.machine.commands import (
+    Append,
+    Command,
+    CreateStore,
+    CutStream,
+    DeleteStream,
+    DropStore,
+    ImportEvents,
+)
 from shoal.store.common.ports import Hit
 
 ENTRY_COMMANDS = 4_096
@@ -255,7 +263,7 @@ class Lanes:
 
 def _note(command: Command, deleting: set[str], remade: set[str]) -> None:
     """Add the command's store to `deleting` if it removes events, or to `remade` if it creates or drops the store."""
-    if isinstance(command, DeleteStream | CutStream):
+    if isinstance(command, DeleteStream | CutStream | ImportEvents):
         deleting.add(command.store)
     elif isinstance(command, CreateStore | DropStore):
         remade.add(command.store)

@@ -68,7 +68,7 @@ def needs_space(command: Command) -> bool:
     if isinstance(command, AppendAndSave):
         return not command.urgent
     if isinstance(command, Append):
-        return not command.writes[0].stream_id.startswith(SYSTEM_PREFIX)
+        return not (command.writes and command.writes[0].stream_id.startswith(SYSTEM_PREFIX))
     if isinstance(command, SaveSnapshot):
         return not command.stream_id.startswith(PRIVATE_PREFIX)
     return isinstance(command, CreateStore | CreateSubscription)

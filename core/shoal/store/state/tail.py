@@ -47,7 +47,7 @@ class _Run(NamedTuple):
 
 
 class MemoryTail:
-    """The event rows that SQLite has not committed yet, in position order and without gaps."""
+    """The event rows that SQLite has not committed yet, in position order. Only an import leaves gaps."""
 
     def __init__(self) -> None:
         self._rows: list[Row] = []
@@ -135,7 +135,8 @@ class MemoryTail:
         stream = self._streams.get(stream_id)
         if stream is None:
             return []
-        first = stream.rows[0][VERSION]
+        # Count from the end, because an import may have skipped versions between deleted and readable rows.
+        first = stream.rows[-1][VERSION] + 1 - len(stream.rows)
         start, stop = max(0, low - first), min(len(stream.rows), high - first + 1)
         if stop <= start:
             return []
@@ -156,11 +157,21 @@ class MemoryTail:
 
         Consume the iterator before any row is added or removed.
         """
-        if not self._rows:
-            return iter(())
-        first = self._rows[0][POSITION]
-        places = range(max(0, low - first), min(len(self._rows), high - first + 1))
+        places = range(self._place_of(low), self._place_of(high + 1))
         return map(self._rows.__getitem__, reversed(places) if backward else places)
+
+    def end_of_step(self, after: int, count: int, last: int) -> int:
+        """Return the position of the row that is the `count`th after a position, but at most `last`."""
+        place = self._place_of(after + 1) + count - 1
+        return min(last, self._rows[place][POSITION]) if place < len(self._rows) else last
+
+    def _place_of(self, position: int) -> int:
+        """Return the index of the first row at or after a position."""
+        rows = self._rows
+        place = position - rows[0][POSITION] if rows else 0
+        if 0 <= place < len(rows) and rows[place][POSITION] == position:
+            return place
+        return bisect_left(rows, position, key=_position_of)
 
     def candidates(self, selection: EventFilter, low: int, high: int, *, backward: bool) -> Iterator[Row]:
         """Return the rows with positions from `low` to `high` that may match `selection`.
@@ -175,12 +186,11 @@ class MemoryTail:
         return self._at(merge(*(run.in_order(backward=backward) for run in runs), reverse=backward))
 
     def _at(self, positions: Iterable[int]) -> Iterator[Row]:
-        first = self._rows[0][POSITION]
         before = 0
         for position in positions:
             # A row that is in several runs comes several times in succession.
             if position != before:
-                yield self._rows[position - first]
+                yield self._rows[self._place_of(position)]
                 before = position
 
     def _runs(self, item: QueryItem, low: int, high: int) -> Sequence[_Run]:

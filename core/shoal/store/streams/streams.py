@@ -260,6 +260,8 @@ class LocalStreams(Streams):
         cannot be queued.
         """
         context = self._context
+        if len(writes) != 1:
+            check_writes([w.stream_id for w in writes], sum(len(w.events) for w in writes), self._limits)
         size, timed = self._check_writes(writes)
         # `is not False` also sends invalid values, such as 0 and None, through the checks.
         if timed or reuse_ids or condition is not None or skip_known is not False:
@@ -269,6 +271,10 @@ class LocalStreams(Streams):
         if telemetry.enabled_any(_APPEND_EVENTS):
             return self._append_observed(command, size)
         return context.submit(command, writes[0].stream_id, size)
+
+    def submit(self, command: Append, other_bytes: int) -> Awaitable[AppendedMany]:
+        """Validate the writes of a finished command, and queue it. `other_bytes` is the size of its other fields."""
+        return self._append_observed(command, self._check_writes(command.writes)[0] + other_bytes)
 
     def _with_options(
         self,
@@ -311,8 +317,6 @@ class LocalStreams(Streams):
         """Validate the writes. Return their size in memory, and whether the client gave any event a timestamp."""
         limits = self._limits
         stored = self._context.memory.tail.streams
-        if len(writes) != 1:
-            check_writes([w.stream_id for w in writes], sum(len(w.events) for w in writes), limits)
         count = size = 0
         timed = False
         for write in writes:

@@ -117,7 +117,7 @@ class EventCursor:
     def _read_tail(self, count: int) -> None:
         memory = self._context.memory
         selector = self._selector
-        high = min(memory.state.position, self._reached + max(count, TAIL_ROWS))
+        high = memory.tail.end_of_step(self._reached, max(count, TAIL_ROWS), memory.state.position)
         if selector.stream_id is None:
             rows = memory.tail.candidates(selector.selection, self._reached + 1, high, backward=False)
         else:

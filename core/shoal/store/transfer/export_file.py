@@ -14,7 +14,7 @@ from typing import Any, BinaryIO, Final, Literal
 from zlib import crc32
 
 import msgspec
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
 from shoal.accel import archive
 from shoal.base.text import escape_controls
@@ -31,6 +31,8 @@ FILE_BYTES: Final = 64 * 10**9
 """The default limit for the size of a file after decompression."""
 DELETED_CHARACTERS: Final = 2_000_000
 """The most characters of all names in the end line. Even with escapes, they fit into `LINE_BYTES`."""
+NAMES_BYTES: Final = 16 * 1024 * 1024
+"""The most bytes that the types and tags of removed events may take in a file. Both limits fit into one line."""
 SUFFIXES: Final[dict[str, Compression | None]] = {".jsonl": None, ".jsonl.zst": "zstd", ".jsonl.lz4": "lz4"}
 
 COMPRESSION_MAGIC: Final[dict[bytes, Compression]] = {b"\x28\xb5\x2f\xfd": "zstd", b"\x04\x22\x4d\x18": "lz4"}
@@ -53,23 +55,45 @@ class DamagedFile(StorageError):
     """A file is cut off, changed, too large or not in this format. `facts["line"]` is the line's number."""
 
 
+class RemovedNames(msgspec.Struct, frozen=True):
+    """The types and tags of the events that retention or scavenging has removed from any stream of a store."""
+
+    types: list[str] = []
+    tags: list[str] = []
+
+
+NO_NAMES: Final = RemovedNames()
+
+
 class Header(msgspec.Struct, frozen=True, tag_field="shoal", tag="header"):
-    """The first line. `origin` says where the events come from and how they were selected."""
+    """The first line. `origin` says where the events come from and how they were selected.
+
+    `removed` and `has_deleted_streams` are UNSET unless the file is a whole export whose node could tell them.
+    """
 
     kind: Literal["export", "archive"] = "export"
     origin: dict[str, Any] = {}
     format: int = FORMAT
+    has_deleted_streams: bool | UnsetType = UNSET
+    removed: RemovedNames | UnsetType = UNSET
 
 
 class Beginning(msgspec.Struct, frozen=True):
     """A record in an export file which says that a stream's events before `version` were removed.
 
-    The record precedes the stream's first event. `snapshot`, if present, covers the removed events.
+    The record precedes the stream's first event. `snapshot`, if present, covers the removed events. If the stream
+    is `recreated`, the earlier events were deleted, so it lacks nothing.
     """
 
     stream_id: str
     version: int
     snapshot: Snapshot | None = None
+    recreated: bool = False
+
+
+class _EventLine(event_json.ReadEvent):
+    # A `Beginning` with `recreated` is a field of its event, because older releases take a line for a lack of events.
+    recreated: bool = False
 
 
 class _Beginning(msgspec.Struct, tag_field="shoal", tag="beginning"):
@@ -104,10 +128,11 @@ class _End(msgspec.Struct, tag_field="shoal", tag="end", omit_defaults=True):
     events: int
     deleted_streams: list[str] = []
     more_deleted_streams: int = 0
+    removed: RemovedNames | None = NO_NAMES
 
 
 _encode: Final = msgspec.json.Encoder().encode
-_decode_event: Final = msgspec.json.Decoder(event_json.ReadEvent).decode
+_decode_event: Final = msgspec.json.Decoder(_EventLine).decode
 _decode_own: Final = msgspec.json.Decoder(Header | _Beginning | _End).decode
 
 
@@ -130,18 +155,22 @@ class Writer:
         self._compression = compression
         self._check = 0
         self._pieces: list[bytes | memoryview] = []
+        self._more_fields = b""
+        """What the next line gets after its own fields."""
         self._add_line(header)
 
     def encode(self, items: Iterable[Event | Beginning]) -> bytes:
         """Return the next part of the file. Raises InvalidRequest if an item is too large for a line."""
         for item in items:
-            if isinstance(item, Beginning):
-                snapshot = item.snapshot and event_json.snapshot(item.snapshot, JSON)
-                fields = {"shoal": "beginning"} | msgspec.structs.asdict(item) | {"snapshot": snapshot}
-                self._add_line(fields)
-            else:
+            if not isinstance(item, Beginning):
                 self._add_line(_placeholder(item) if item.lost else _shown(item))
                 self.events += 1
+            elif item.recreated:
+                self._more_fields = b',"recreated":true'
+            else:
+                snapshot = item.snapshot and event_json.snapshot(item.snapshot, JSON)
+                place = {"stream_id": item.stream_id, "version": item.version}
+                self._add_line({"shoal": "beginning"} | place | {"snapshot": snapshot})
         part = b"".join(self._pieces)
         self._pieces = []
         return self.compressed(part)
@@ -157,13 +186,14 @@ class Writer:
         """Return the final bytes of a file that cannot be completed."""
         return self.compressed(b"%b%b}\n" % (_FAILURE_LINE, msgspec.json.encode(reason)))
 
-    def end(self, deleted: DeletedStreams | None = None) -> bytes:
+    def end(self, deleted: DeletedStreams | None = None, removed: RemovedNames | None = NO_NAMES) -> bytes:
         """Return the file's final bytes, which include the end line.
 
-        Without them, readers refuse the file as truncated.
+        Without them, readers refuse the file as truncated. `removed` has the names that must be added to those of the
+        header, and is None if they are too many.
         """
         deleted = deleted or DeletedStreams()
-        self._add_line(_End(self.events, deleted.names, deleted.unnamed))
+        self._add_line(_End(self.events, deleted.names, deleted.unnamed, removed))
         return self.encode(())
 
     def _add_line(self, value: object) -> None:
@@ -171,13 +201,14 @@ class Writer:
         text = _encode(value).replace(b"\n", b" ").replace(b"\r", b" ")
         # Leave off the closing brace, which `_LINE_END` puts back after the field `check`.
         fields = memoryview(text)[:-1]  # a view, because an event may have megabytes
-        if len(fields) + _CHECK_BYTES > LINE_BYTES:
+        more, self._more_fields = self._more_fields, b""
+        if len(fields) + len(more) + _CHECK_BYTES > LINE_BYTES:
             raise InvalidRequest(
                 f"an event or snapshot exceeds the {LINE_BYTES:,} bytes that a line of an export may have: "
                 "use `shoal backup` instead"
             )
-        self._check = crc32(fields, self._check)
-        self._pieces += fields, _LINE_END % self._check
+        self._check = crc32(more, crc32(fields, self._check))
+        self._pieces += fields, more, _LINE_END % self._check
 
 
 def _shown(event: Event) -> event_json.RecordedEvent:
@@ -205,7 +236,8 @@ class Reader:
         self.size = 0
         """The size in bytes of the lines read so far."""
         self.deleted = DeletedStreams()
-        """What the end line says, once the iteration has ended."""
+        self.removed_meanwhile: RemovedNames | None = NO_NAMES
+        """These two have what the end line says, once the iteration has ended."""
         self._check = 0
         self._lines = self._split(file, max_bytes)
         # A UTF-8 byte order mark is ignored.
@@ -224,7 +256,9 @@ class Reader:
     def __iter__(self) -> Iterator[Event | Beginning]:
         for line in self._lines:
             item = self._decoded(line)
-            if isinstance(item, event_json.ReadEvent):
+            if isinstance(item, _EventLine):
+                if item.recreated:
+                    yield Beginning(item.stream_id, item.version, recreated=True)
                 yield item.event()
             elif isinstance(item, _Beginning):
                 snapshot = None if item.snapshot is None else item.snapshot.snapshot()
@@ -234,12 +268,13 @@ class Reader:
             # This is the end line, which only blank lines may follow.
             elif not any(map(bytes.strip, self._lines)):
                 self.deleted = DeletedStreams(item.deleted_streams, item.more_deleted_streams)
+                self.removed_meanwhile = item.removed
                 return
             else:
                 raise self._damaged("follows the end line: remove it, or pass each file separately")
         raise self._damaged("is missing: the file is cut off before its end line. Copy or export it again")
 
-    def _decoded(self, line: bytes) -> event_json.ReadEvent | Header | _Beginning | _End:
+    def _decoded(self, line: bytes) -> _EventLine | Header | _Beginning | _End:
         if line.startswith(_ERROR_LINE):
             raise self._damaged(
                 "says that the export met damage in its node's database: export again after `shoal salvage`"
@@ -256,7 +291,7 @@ class Reader:
             )
         is_own = line.startswith(_OWN_LINE) and not line.startswith(_PLACEHOLDER_LINE)
         try:
-            item: event_json.ReadEvent = (_decode_own if is_own else _decode_event)(line)
+            item: _EventLine = (_decode_own if is_own else _decode_event)(line)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise self._damaged(f"is not valid ({error}): use an unchanged copy of the file") from error
         return item

@@ -2,6 +2,7 @@
 
 Call `Export.start`, which fixes that position (`head`), and then iterate over `pages`. If a stream's oldest events were
 removed, its first event is preceded by a `Beginning`, which says so and carries the snapshot, if there is one.
+The export of a whole store also carries the types and tags of all removed events.
 
 The store keeps changing meanwhile. A stream that is deleted is only noted in `deleted`. If the export finds that
 retention or scavenging has removed events from under it, it fails with Unavailable instead of leaving a gap.
@@ -13,9 +14,10 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
 from typing import Final
 
+from msgspec import UNSET, UnsetType, json
+
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import (
-    DatabaseCorrupt,
     Forbidden,
     InvalidRequest,
     StreamNotFound,
@@ -28,14 +30,19 @@ from shoal.model.time.timestamps import parse_timestamp
 from shoal.store.api import Store
 from shoal.store.common.beginnings import MOST_STREAMS, FirstEvent, Start
 from shoal.store.common.copying import copying
-from shoal.store.transfer.export_file import Beginning, DeletedStreams, Header
+from shoal.store.transfer.export_file import (
+    NAMES_BYTES,
+    NO_NAMES,
+    Beginning,
+    DeletedStreams,
+    Header,
+    RemovedNames,
+)
 from shoal.store.transfer.stream_records import LastVersions, SavedListing
 from shoal.types import (
     Consistency,
     Event,
     EventFilter,
-    Query,
-    QueryItem,
     StreamInfo,
     StreamPage,
     timestamp,
@@ -71,13 +78,17 @@ class Export:
         """The number of snapshots so far that replace those removed events."""
         self.deleted = DeletedStreams()
         """The streams that were deleted during the export. They are known only once `pages` has ended."""
+        self.removed: RemovedNames | None = None
+        """The types and tags of removed events, if the header has them. `start` sets them."""
+        self.removed_meanwhile: RemovedNames | None = NO_NAMES
+        """Those that were added during the export, or None if they are too many. `pages` sets them at its end."""
+        self.lacks_names = False
+        """Whether this export of a whole store cannot carry all those names."""
         self._store = store
         self._selection = selection
         self._consistency = consistency
         self._whole_streams = not selection.types and selection.since is None and selection.until is None
         """Whether no filter leaves out events within a stream, so that a gap in its versions proves a removal."""
-        self._may_lack_beginnings = True
-        """Whether to check for removed events when a stream's first exported version is not 0."""
         self._history: str | None = None
         self._last_versions = LastVersions()
         """The last version that has been exported of each stream."""
@@ -98,9 +109,19 @@ class Export:
             self.roll_ups_left_out += sum(each.has_roll_ups for each in streams)
             await self._listed_at_start.add(streams)
             progress(len(streams))
-        # Looking for a removed beginning costs the node a lookup for each stream that does not start at version 0.
-        # With a filter or `after` that is normal, so ask first whether anything was removed.
-        self._may_lack_beginnings = (self._whole_streams and not self.position) or await self._has_removals()
+        has_deleted_streams: bool | UnsetType = UNSET
+        # The names of removed events belong to the whole store, so an export of some streams must not reveal them.
+        is_limited = bool(scope_of(selection))
+        if (
+            self._whole_streams
+            and not (self.position or is_limited)
+            and selection.stream_pattern in {None, "*"}
+        ):
+            try:
+                self.removed, has_deleted_streams = await self._removed_names(NO_NAMES)
+                self.lacks_names = self.removed is None
+            except Forbidden:
+                is_limited = True
         times = {"since": selection.since, "until": selection.until}
         origin = {
             "store": store.name,
@@ -108,18 +129,39 @@ class Export:
             "after": self.position,
             "head": self.head,
             "stream_pattern": selection.stream_pattern,
+            "limited_token": is_limited,
             "types": selection.types,
             "roll_ups_left_out": self.roll_ups_left_out,
         } | {name: timestamp(parse_timestamp(at, name)) for name, at in times.items() if at is not None}
-        return Header("export", {name: value for name, value in origin.items() if value})
+        return Header(
+            "export",
+            {name: value for name, value in origin.items() if value},
+            has_deleted_streams=has_deleted_streams,
+            removed=UNSET if self.removed is None else self.removed,
+        )
 
-    async def _has_removals(self) -> bool:
-        """Whether the store may have removed any event. If not, a filtered export need not ask for each stream."""
-        with suppress(DatabaseCorrupt, Forbidden):  # The query reads an event that the export may not need.
-            page = await self._store.streams.query(Query((QueryItem(),)), 0, 1, consistency=self._consistency)
-            # None means that the node does not say, which counts as a possible removal.
-            return page.removed_through != 0
-        return True
+    async def _removed_names(self, known: RemovedNames) -> tuple[RemovedNames | None, bool | UnsetType]:
+        """Return the types and tags of removed events besides the `known` ones, and whether any stream is deleted.
+
+        The names are None if they are too many for a file, or if the node is too old to tell. Raises Forbidden.
+        """
+        known_types, known_tags = set(known.types), set(known.tags)
+        found = RemovedNames([], [])
+        has_deleted_streams: bool | UnsetType = UNSET
+        size = 0
+        after: str | None = ""
+        while after is not None:
+            page = await self._store._removed(after, self._consistency)  # noqa: SLF001 - only for exports
+            if page is None:
+                return None, has_deleted_streams
+            has_deleted_streams = has_deleted_streams or page.has_deleted_streams
+            size += len(json.encode((page.types, page.tags)))
+            if size > NAMES_BYTES:
+                return None, has_deleted_streams
+            found.types.extend(name for name in page.types if name not in known_types)
+            found.tags.extend(name for name in page.tags if name not in known_tags)
+            after = page.next
+        return found, has_deleted_streams
 
     async def _list(self, after: str) -> tuple[list[StreamInfo], str | None]:
         """Return a page of the selected streams, and the `after` of the next page if there is one."""
@@ -143,6 +185,10 @@ class Export:
                     yield items
                     del items  # Otherwise the events would stay in memory while the next page is read.
         await self._compare_listings()
+        # A stream may have been shortened after the header was made, and before its turn came.
+        if self.removed is not None and self.beginnings_removed:
+            self.removed_meanwhile, _ = await self._removed_names(self.removed)
+            self.lacks_names = self.removed_meanwhile is None
 
     async def _next_page(self) -> AsyncGenerator[list[Event | Beginning], None]:
         # Check the events' hashes, so that an event which damage has altered is not exported as sound.
@@ -181,7 +227,7 @@ class Export:
                 continue
             # `swap` records this version and returns the previous one, or None if it knows none.
             last = self._last_versions.swap(event.stream_id, event.version)
-            if last is None and event.version > 0 and self._may_lack_beginnings:
+            if last is None and event.version > 0:
                 doubtful.append(len(events))
             elif last is not None and self._whole_streams and event.version != last + 1:
                 raise _removed(event.stream_id)
@@ -196,6 +242,8 @@ class Export:
 
     def _beginning(self, event: Event, start: Start) -> list[Beginning]:
         """Return a `Beginning` if all events before `event` were removed from its stream, and otherwise nothing."""
+        if start.recreated and start.begins_at is None:
+            return [Beginning(event.stream_id, event.version, recreated=True)]
         if start.begins_at is None or start.begins_at < event.version:
             return []
         if start.begins_at > event.version:

@@ -1,90 +1,75 @@
-"""Appends the events of an export or archive to a store. A repeated import stores nothing twice.
+"""Appends the events of an export, an archive or an adopted node to a store. A repeated import stores nothing twice.
 
-Events keep their ids and times, but the store gives them its own versions and positions. Each item of the file takes
-these steps:
+Events keep their ids, times and order, and those of one append are stored together. They also keep their versions,
+unless the file has gaps or the store has used those. Whatever else differs is noted in `Import.differences`. Each batch
+takes these steps:
 
-1. A `Beginning` says at which version the file's events of a stream start. `_begin` checks that the store has the
-   earlier events, or that the file has a snapshot of them, which `_save` stores later.
-2. `_take` adds an event to the batch, which is grouped by stream.
-3. `_flush` appends the batch at once, and the node skips the events that it already has. If that fails because of one
-   stream, `_append_to` tries each stream alone, and `_without_known` looks for duplicates that the node did not accept
-   as such.
+1. `_accepted` checks the streams that have a `Beginning`, and leaves out those that cannot be imported.
+2. `_store` sends the batch, and the store skips the events that it has already. If that fails because of one stream,
+   the rest is sent again.
+3. `_save_snapshots` saves the snapshots whose events are now stored.
 
 A stream that cannot be imported is *refused*: its remaining events are left out, and those already appended stay.
 """
 
-# For example, retention has removed versions 0 to 99 of a stream, so its export has 100 to 150 and a snapshot at 120.
-# In an empty store, the events become versions 0 to 50, and the snapshot is saved at 20. Without the snapshot, the
-# stream would look whole but give a wrong aggregate, so it is refused unless its archives were imported first.
-
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
-from itertools import takewhile
-from typing import Any, Final
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from itertools import groupby, islice
+from typing import Final
 
-from msgspec import Raw, json
-from msgspec.structs import replace
-
-from shoal.base.decimals import exact_value
-from shoal.errors import (
-    BodyTooLarge,
-    EventDeleted,
-    EventIdReused,
-    InvalidRequest,
-    NotFound,
-    ShoalError,
-    StreamNotFound,
-    StreamTombstoned,
-    WrongExpectedVersion,
-)
-from shoal.model.encoding.content_digest import content_digest
-from shoal.model.encoding.device_numbers import plain_numbers
+from shoal.errors import EventDeleted, EventIdReused, Forbidden, InvalidRequest, StreamTombstoned
 from shoal.model.encoding.names import SYSTEM_PREFIX
-from shoal.model.reads import aggregates
-from shoal.model.reads.snapshot_kinds import serves_aggregate
-from shoal.model.time.timestamps import Microseconds
+from shoal.model.event_copies import as_new
 from shoal.store.api import Store
+from shoal.store.common.imports import Batch, Placed
+from shoal.store.transfer.batches import Line, append_ends, appended_together, batches_of
+from shoal.store.transfer.continuations import fit_of, has_deleted_events, save_snapshot
+from shoal.store.transfer.differences import Differences
 from shoal.store.transfer.duplicates import Duplicates
-from shoal.store.transfer.export_file import Beginning, DeletedStreams, Reader
+from shoal.store.transfer.export_file import NO_NAMES, Beginning, DeletedStreams, Header, Reader, RemovedNames
+from shoal.store.transfer.known_events import OtherEvent, known_among
+from shoal.store.transfer.removed_events import removals_of, store_names
 from shoal.store.transfer.revivals import Revivals
-from shoal.types import ANY_VERSION, CBOR, MAX_VERSION, Event, Limits, NewEvent, Snapshot, StreamWrite
+from shoal.store.transfer.target import Target
+from shoal.types import NO_STREAM, Appended, Event, Snapshot
 
 BATCH_EVENTS: Final = 1_000
-BATCH_BYTES: Final = 1024 * 1024
 REFUSALS: Final = 1_000
 """An import stops after it has refused this many streams."""
 
-_BATCH_STREAMS: Final = Limits().writes_per_append
-_OF_ONE_STREAM: Final = (EventIdReused, EventDeleted, StreamTombstoned, InvalidRequest)
-"""The errors that a single stream can cause, so that the other streams of a batch may still be accepted."""
-_ABOUT_TIME: Final = ("time_quality", "clock", "time_ms")
-"""A node derives this metadata from a microcontroller's present clock, so it changes when a record is sent again."""
-
-_Line = tuple[int, Event | Beginning]
+_CALLS_AT_ONCE: Final = 16
+_SELECTIONS: Final = frozenset({"after", "since", "until", "types", "limited_token", "salvage"})
+"""The fields of a header's origin that say that the file lacks some events. A `stream_pattern` may do so too."""
 
 
 class Import:
     """Imports files into `store`, and counts the results. A stream that cannot be imported does not stop the others.
 
-    - `keep_order` preserves the order of events across streams, which needs many small appends.
-    - `require_snapshot=False` accepts a stream whose oldest events were removed, even without a snapshot of them. It
-      also accepts placeholders of lost events. No append can make a placeholder, so they become ordinary events.
+    - `require_snapshot=False` accepts a stream even if that leaves a gap which the store cannot record. It also accepts
+      placeholders of lost events. No append can make a placeholder, so they become ordinary events.
     - `reuse_ids` imports events even if they belonged to a stream that was deleted from the store.
+    - `require_times=False` accepts a store at feature level 1, whose copies get the current time.
+    - `versions`, if given, has the last version of each stream that the store has events of. If anyone else changes
+      an imported stream, the import fails with WrongExpectedVersion.
     """
 
     def __init__(
         self,
         store: Store,
         *,
-        keep_order: bool = False,
         require_snapshot: bool = True,
         reuse_ids: bool = False,
+        require_times: bool = True,
+        versions: dict[str, int] | None = None,
     ) -> None:
+        self.target = Target(store, require_times=require_times)
         self.stored = 0
         self.duplicates = Duplicates()
+        self.differences = Differences()
         self.revivals = Revivals()
         """What is wrong with the deleted streams that `reuse_ids` has brought back."""
         self.left_out = 0
@@ -97,294 +82,298 @@ class Import:
         """Snapshots, by stream id, that wait to be saved until the event at their version has been imported."""
         self.deleted = DeletedStreams()
         """The streams that were deleted while the files were exported."""
-        self.in_flight = False
-        """Whether an append was sent whose result is not known."""
         self._store = store
-        self._keep_order = keep_order
         self._require_snapshot = require_snapshot
         self._reuse_ids = reuse_ids
-        self._skip_known = True
-        self._beginning: Beginning | None = None
-        """The `Beginning` that was just read. It belongs to the next event, which may be in the next batch."""
+        self._versions = versions
+        self._header = Header()
+        self._names: RemovedNames | None = None
+        """The types and tags of the removed events, if the current file has them."""
+        self._has_stored_names = False
         self._recreated_from: dict[str, int] = {}
         """Maps the id of each archived stream that was deleted and recreated to its first version after recreation."""
-        self._batch: dict[str, list[Event]] = {}
-        self._lines: dict[tuple[str, int], int] = {}
-        """Maps the (stream id, version) of each item that is being imported to its line number in the file."""
+        self._deletions: dict[str, int | None] = {}
+        """For each stream, the deletion whose event ids may be reused. The store names it in EventDeleted."""
+        self._window = BATCH_EVENTS
+        """How many events to send at once. The store names one stream in each refusal, so refusals make it smaller."""
+        self._last_line: Line | None = None
 
     async def run(self, reader: Reader, progress: Callable[[], object] = lambda: None) -> None:
         """Import one file, and call `progress` after each batch. Raises DamagedFile and the errors of an append."""
-        match reader.header.origin:
-            case {"stream_id": str(stream_id), "recreated_from": int(recreated_from)}:
-                self._recreated_from[stream_id] = recreated_from
-        batches = _batches(reader)
-        while lines := await asyncio.to_thread(lambda: next(batches, None)):
-            self._lines = {(item.stream_id, item.version): number for number, item in lines}
-            for _, item in lines:
-                if isinstance(item, Beginning):
-                    self._beginning = item
-                else:
-                    await self._take(item)
-            await self._flush()
+        await self.begin(reader.header)
+        batches = batches_of(reader, BATCH_EVENTS)
+        while lines := await asyncio.to_thread(next, batches, None):
+            await self.take(lines)
             progress()
-            if len(self.refused) >= REFUSALS:
-                raise InvalidRequest(f"the import stopped after it had refused {len(self.refused):,} streams")
+        await self.end(reader.removed_meanwhile)
         self.deleted = DeletedStreams(
             [*self.deleted.names, *reader.deleted.names], self.deleted.unnamed + reader.deleted.unnamed
         )
 
-    async def _take(self, event: Event) -> None:
-        stream_id = event.stream_id
-        batch = self._batch
-        beginning, self._beginning = self._beginning, None
-        if beginning is not None and not stream_id.startswith(SYSTEM_PREFIX):
-            await self._begin(beginning, event)
-        if event.lost and self._require_snapshot:
-            await self._flush()
-            self._refuse(event, _why_not_lost(event))
-        if stream_id in batch:
-            # Joining an earlier group would put the event ahead of the groups of the streams that were added since.
-            if stream_id != next(reversed(batch)) and (self._keep_order or self._precedes_cause(event)):
-                await self._flush()
-        elif len(batch) >= _BATCH_STREAMS:
-            await self._flush()
-        if stream_id in self.refused or stream_id.startswith(SYSTEM_PREFIX):
-            self.left_out += 1
-            return
-        batch.setdefault(stream_id, []).append(event)
-        self.placeholders += event.lost
-        snapshot = self.awaiting_snapshot.get(stream_id)
-        if snapshot is not None and event.version >= snapshot.version:
-            await self._flush()
-            if stream_id not in self.refused:
-                await self._save(snapshot, event)
-                del self.awaiting_snapshot[stream_id]
-
-    def _precedes_cause(self, event: Event) -> bool:
-        """Return whether adding `event` to the batch would store it before the event that caused it.
-
-        This can happen because a batch is stored one stream at a time.
-        """
-        if b"causation_id" not in (event.metadata_raw or b""):
-            return False
-        cause = event.metadata.get("causation_id")
-        later = takewhile(lambda stream_id: stream_id != event.stream_id, reversed(self._batch))
-        return any(other.event_id == cause for stream_id in later for other in self._batch[stream_id])
-
-    async def _begin(self, beginning: Beginning, first: Event) -> None:
-        """Check that the imported events, starting with `first`, can be appended to their stream.
-
-        If the stream also needs the snapshot from `beginning`, note that in `awaiting_snapshot`.
-        """
-        stream_id = beginning.stream_id
-        snapshot = beginning.snapshot
-        recreated_from = self._recreated_from.get(stream_id, 0)
-        try:
-            page = await self._store.streams.read_page(stream_id, None, 1)
-        except StreamNotFound:
-            page = None
-        except StreamTombstoned as error:
-            self._refuse(first, error.detail)
-            return
-        # `stored_first` is the store's copy of `first`, as after an earlier import. There are three cases:
-        # 1. The store lacks the stream, or has it from `first` on with nothing removed (`begins_at` is None).
-        # 2. It has `first`, and has or had events before it.
-        # 3. It has the stream without `first`, so the file must continue where the store ends.
-        # `reason` says why the result would have a gap, or is None.
-        stored_first = page and await self._find(stream_id, first.event_id)
-        if page is None or (
-            stored_first and page.begins_at is None and page.events[0].version == stored_first.version
-        ):
-            # The stream begins with `first` in this store, so the file must make up for any earlier events.
-            reason = _why_uncovered(beginning) if first.version != recreated_from else None
-        elif stored_first:
-            # The import may go ahead: the store already has the events before `first`, or a snapshot of them.
-            reason = None
-            # The file's snapshot is taken only if the store numbers the events as the file does.
-            if stored_first.version != first.version:
-                return
+    async def begin(self, header: Header) -> None:
+        """Begin the items that have this header. Pass them to `take`, and then call `end`."""
+        await self.target.probe()
+        origin = header.origin
+        match origin:
+            case {"stream_id": str(stream_id), "recreated_from": int(recreated_from)}:
+                self._recreated_from[stream_id] = recreated_from
+        self._header = header
+        self._names = header.removed or None
+        self._has_stored_names = False
+        self._last_line = None
+        self.differences.begin_file()
+        not_kept = self.differences.not_kept
+        if header.kind == "archive":
+            not_kept |= {"unselected", "order"}
+        elif origin.get("stream_pattern", "*") != "*" or not _SELECTIONS.isdisjoint(origin):
+            not_kept.add("unselected")
         else:
-            last_page = await self._store.streams.read_page(stream_id, page.version, 1)
-            stored_count = page.version + 1 - page.events[0].version if page.begins_at is None else None
-            reason = _why_not_continued(last_page.events[-1], first, stored_count, recreated_from)
-        if reason is None and snapshot is not None:
-            self.awaiting_snapshot[stream_id] = snapshot
-        elif reason is not None and self._require_snapshot:
-            self._refuse(
-                first,
-                f"{reason}, so its aggregate would be wrong. Import its archives first, oldest first and into an empty "
-                "stream, or pass --no-snapshot to import the events anyway",
-            )
+            if header.has_deleted_streams is not False:
+                not_kept.add("deletes")
+            if self._names is None:
+                not_kept.add("removed_names")
 
-    async def _save(self, snapshot: Snapshot, event: Event) -> None:
-        """Save `snapshot`, converting its version from the file's numbering to the store's.
+    async def take(self, lines: list[Line]) -> None:
+        """Import the next batch, which comes from `shoal.store.transfer.batches`."""
+        if self._last_line is not None and appended_together(self._last_line, lines[0]):
+            self.differences.not_kept.add("appends")
+        self._last_line = lines[-1]
+        lines = await self._accepted(lines)
+        await self._store_all(lines)
+        await self._save_snapshots(lines)
+        # The names need a store that has events, and should not wait for the end of a long file.
+        if self.stored and not self._has_stored_names:
+            await self._store_names()
+        if len(self.refused) >= REFUSALS:
+            raise InvalidRequest(f"the import stopped after it had refused {len(self.refused):,} streams")
 
-        `event` is an event from the file that has just been stored. The conversion uses the difference between its
-        version in the file and its version in the store.
-        """
-        stream_id = event.stream_id
-        store = self._store
-        stored = await store.streams.find_event(event.event_id, stream_id)
-        version = stored.version - (event.version - snapshot.version)
-        page = await store.streams.read_page(stream_id, None, 1)
-        state = _value(snapshot.data_raw, snapshot.content_type)
-        if page.begins_at is None and version < page.events[0].version:
-            # The converted version is lower than that of the stream's first event, so the snapshot cannot be saved
-            # there. Apply `event` to the snapshot's state, and save the result at the version of `event`.
-            saved = exact_value(snapshot.data_raw, snapshot.content_type)
-            version = stored.version
-            state = aggregates.foldl([event], saved, exact=True)
-        if version >= (page.begins_at or 0) and not await store.snapshots.exists_at(stream_id, version):
-            metadata = _value(snapshot.metadata_raw, snapshot.metadata_type)
-            await store.snapshots.save(stream_id, version, state, metadata)
+    async def end(self, removed_meanwhile: RemovedNames | None) -> None:
+        """End the items, with the names that their header lacks. Those are None if they were too many."""
+        if not self._has_stored_names:
+            await self._store_names()
+        if removed_meanwhile is None or not await store_names(self.target, removed_meanwhile):
+            self.differences.not_kept.add("removed_names")
 
-    async def _flush(self) -> None:
-        batch = dict(self._batch)
-        self._batch.clear()
-        if len(batch) > 1:
-            with suppress(*_OF_ONE_STREAM):  # on failure, append each stream separately to find the culprit
-                await self._append(batch)
-                return
-        for stream_id, events in batch.items():
-            await self._append_to(stream_id, events)
+    async def _store_names(self) -> None:
+        self._has_stored_names = True
+        if not await store_names(self.target, self._names or NO_NAMES):
+            self.differences.not_kept.add("removed_names")
 
-    async def _append_to(self, stream_id: str, events: list[Event]) -> None:
-        """Append those of `events` that are not stored yet. If they are rejected, add the stream to `refused`."""
-        # This identifies the deletion whose event ids may be reused. The node names it in EventDeleted.
-        deletion = None
-        while events and stream_id not in self.refused:
+    # -- which events to import ------------------------------------------------------------------
+
+    async def _accepted(self, lines: list[Line]) -> list[Line]:
+        """Return the lines that should be stored, and refuse the streams that must not be."""
+        own = [line for line in lines if not line.event.stream_id.startswith(SYSTEM_PREFIX)]
+        self.left_out += len(lines) - len(own)
+        await _some_at_once(self._begin_stream(line, line.beginning) for line in own if line.beginning)
+        own = self._without_refused(own)
+        # A stream is imported up to its first placeholder.
+        for line in lines if self._require_snapshot else ():
+            if line.event.lost and line.event.stream_id not in self.refused:
+                self._refuse(line, _why_not_lost(line.event))
+                own = self._without(own, _from_on(line))
+        return own
+
+    async def _begin_stream(self, line: Line, beginning: Beginning) -> None:
+        first = line.event
+        stream_id = first.stream_id
+        streams = self._store.streams
+        is_archive = self._header.kind == "archive"
+        if beginning.recreated and not is_archive:
+            # Whoever undoes a delete wants the earlier events.
             try:
-                await self._append({stream_id: events}, deletion)
-            except EventIdReused as error:
-                events = await self._without_known(events, error)
-            except EventDeleted as error:
-                # With `reuse_ids`, the append is tried once more, and then names that deletion.
-                if not self._reuse_ids or deletion is not None:
-                    self._refuse(events[0], f"{error.detail} (--reuse-ids does that)")
-                deletion = error.reuse_ids
-            except StreamTombstoned as error:
-                self._refuse(events[0], error.detail)
+                if not self._reuse_ids and await has_deleted_events(streams, first):
+                    self.differences.with_deleted_events.add(stream_id)
+            except Forbidden:  # The token may only append to the stream.
+                self.differences.not_kept.add("deletes")
+            return
+        recreated_from = self._recreated_from.get(stream_id, 0)
+        can_mark = self.target.takes_removals
+        fit = await fit_of(
+            streams, beginning, first, recreated_from, can_mark=can_mark, is_archive=is_archive
+        )
+        if fit.gap is not None and self._require_snapshot:
+            self._refuse(line, fit.gap)
+            return
+        if fit.is_unmarked:
+            self.differences.without_beginning.add(stream_id)
+        if fit.snapshot is not None:
+            self.awaiting_snapshot[stream_id] = fit.snapshot
+        if self._names is None and not is_archive:
+            self.differences.not_kept.add("removed_names")
+
+    def _refuse(self, line: Line, reason: str) -> None:
+        self.refused.setdefault(
+            line.event.stream_id, f"line {line.number}: {reason}" if line.number else reason
+        )
+
+    def _without_refused(self, lines: list[Line]) -> list[Line]:
+        return (
+            self._without(lines, lambda line: line.event.stream_id in self.refused) if self.refused else lines
+        )
+
+    def _without(self, lines: list[Line], is_left_out: Callable[[Line], bool]) -> list[Line]:
+        """Leave out some lines, and note if that splits an append."""
+        for _, append in groupby(lines, lambda line: line.event.epoch_us):
+            if len({*map(is_left_out, append)}) > 1:
+                self.differences.not_kept.add("appends")
+        kept = [line for line in lines if not is_left_out(line)]
+        self.left_out += len(lines) - len(kept)
+        return kept
+
+    # -- storing them ----------------------------------------------------------------------------
+
+    async def _store_all(self, lines: list[Line]) -> None:
+        """Append, in their order, those of the events that are not stored yet. Add rejected streams to `refused`."""
+        # `most` is lower than the number of lines only while an append exceeds a limit of the store.
+        most = len(lines)
+        while lines:
+            count = self._next_count(lines, most)
+            some = lines[:count]
+            splits = count < len(lines) and appended_together(some[-1], lines[count])
+            if splits:
+                self.differences.not_kept.add("appends")
+            try:
+                await self._send(some)
+            except (EventIdReused, EventDeleted, StreamTombstoned) as error:
+                self._window = max(1, count // 2)
+                lines = await self._after_conflict(lines, error)
             except InvalidRequest as error:
                 if error.pointer.endswith("occurred_at"):
                     raise  # the node's feature level is too low for `occurred_at`, so abort the whole import
-                if isinstance(error, BodyTooLarge) and len(events) > 1:
-                    await self._append_to(stream_id, events[: len(events) // 2])
-                    events = events[len(events) // 2 :]
+                culprit = self.target.culprit([line.event for line in some], error)
+                if len(append_ends(some)) > 1:
+                    self._window = count // 2
+                elif culprit is None and count > 1:
+                    most = count // 2
                 else:
-                    self._refuse(events[0], error.detail)
+                    self._refuse(some[culprit or 0], error.detail)
+                    lines = self._without(lines, _of_stream(some[culprit or 0].event.stream_id))
             else:
-                return
-        self.left_out += len(events)
+                self._window = min(BATCH_EVENTS, 2 * self._window)
+                lines = lines[count:]
+                most = most if splits else len(lines)
 
-    async def _append(self, batch: Mapping[str, list[Event]], deletion: int | None = None) -> None:
-        writes = [
-            StreamWrite(name, ANY_VERSION, [*map(as_new, events)], deletion) for name, events in batch.items()
-        ]
-        self.in_flight = True
-        try:
-            result = await self._store.streams.append_many(writes, skip_known=self._skip_known)
-        except ShoalError as error:
-            self.in_flight = error.outcome == "unknown"
-            if not (isinstance(error, InvalidRequest) and self._skip_known and error.pointer == "skip_known"):
-                raise
-            # The node is too old for `skip_known`. Retry without that option. From now on, the importer finds
-            # duplicates itself.
-            self._skip_known = False
-            await self._append(batch, deletion)
-            return
-        self.in_flight = False
-        count = sum(map(len, batch.values()))
-        duplicates = count if result.duplicate else result.skipped
-        self.stored += count - duplicates
-        for appended in result.results if duplicates else ():
-            await self.duplicates.add(
-                self._store.streams, appended, [*map(as_new, batch[appended.stream_id])]
+    def _next_count(self, lines: list[Line], most: int) -> int:
+        """Return how many lines go into one request: the appends that fit into the window, but at least the first.
+
+        That is a part of an append only if the store cannot take more.
+        """
+        most = min(most, self.target.fitting(line.event for line in lines))
+        if most == len(lines) <= self._window:
+            return most
+        ends = append_ends(lines[: most + 1])
+        whole = bisect_right(ends, min(most, self._window))
+        return ends[whole - 1] if whole else min(ends[0], most)
+
+    async def _send(self, lines: list[Line]) -> None:
+        events = [line.event for line in lines]
+        streams = {event.stream_id for event in events}
+        versions = self._versions
+        placed = await self.target.send(
+            Batch(
+                events,
+                {} if versions is None else {name: versions.get(name, NO_STREAM) for name in streams},
+                {name: deletion for name in streams if (deletion := self._deletions.get(name)) is not None},
+                removals_of(lines, self._header, self._names) if self.target.takes_removals else None,
             )
-        for appended in result.results if self._reuse_ids else ():
-            await self.revivals.add(self._store.streams, appended, batch[appended.stream_id])
-
-    async def _without_known(self, events: list[Event], error: EventIdReused) -> list[Event]:
-        """Return those of `events` that are not stored yet, by comparing them with one page of their stream.
-
-        This comparison ignores timestamps, whereas the node's own duplicate check does not.
-        """
-        stream_id = events[0].stream_id
-        # The page begins at the stored event whose id the node has refused, or else at the first of `events`.
-        anchor = await self._find(stream_id, error.event_id) or await self._find(
-            stream_id, events[0].event_id
         )
-        page = anchor and await self._store.streams.read_page(stream_id, anchor.version, len(events))
-        digests = {event.event_id: _digest(event) for event in page.events} if page else {}
-        new = [event for event in events if event.event_id not in digests]
+        self.stored += len(events) - len(placed.known)
+        self.placeholders += sum(event.lost for event in events)
+        self.differences.add_batch(events, placed)
+        if versions is not None:
+            versions.update(zip((event.stream_id for event in events), placed.versions, strict=True))
+        for appended, own in _by_stream(events, placed) if placed.known or self._reuse_ids else ():
+            if appended.skipped:
+                await self.duplicates.add(self._store.streams, appended, [*map(as_new, own)])
+            if self._reuse_ids:
+                await self.revivals.add(self._store.streams, appended, own)
+
+    async def _after_conflict(
+        self, lines: list[Line], error: EventIdReused | EventDeleted | StreamTombstoned
+    ) -> list[Line]:
+        """Deal with the stream that `error` names, and return the lines to send next."""
+        stream_id = error.facts["stream_id"]
+        own = [line for line in lines if line.event.stream_id == stream_id]
+        if (
+            isinstance(error, EventDeleted)
+            and self._reuse_ids
+            and self._deletions.get(stream_id) != error.reuse_ids
+        ):
+            self._deletions[stream_id] = error.reuse_ids
+            return lines
+        if isinstance(error, EventIdReused):
+            try:
+                return await self._without_known(lines, [line.event for line in own], error)
+            except OtherEvent as other:
+                self._refuse(next(line for line in own if line.event is other.event), str(other))
+        else:
+            self._refuse(own[0], error.detail + " (--reuse-ids does that)" * isinstance(error, EventDeleted))
+        return self._without(lines, _of_stream(stream_id))
+
+    async def _without_known(
+        self, lines: list[Line], events: list[Event], error: EventIdReused
+    ) -> list[Line]:
+        """Return the lines without those of one stream's `events` that the store has already. Raises OtherEvent."""
+        skip_known = self.target.skips_known
+        known = await known_among(self._store.streams, events, error, self.duplicates, skip_known=skip_known)
         for event in events:
-            if event.event_id in digests and digests[event.event_id] != _digest(event):
-                self._refuse(
-                    event, f"the store has another event with the id {event.event_id!r}: use another store"
-                )
-                return events
-        self.duplicates.readable += len(events) - len(new)
-        # The caller retries with the result. So each further step runs only if no event has been recognised yet, and
-        # the last one refuses the stream.
-        if len(new) == len(events):
-            new = events[await self._count_removed(events) :]
-        # A microcontroller's record may differ when it is sent again. Once removed, it is recognised by its id alone.
-        if len(new) == len(events):
-            new = [each for each in events if each.event_id != error.event_id or not _is_device_record(each)]
-            self.duplicates.removed += len(events) - len(new)
-        if len(new) == len(events):
-            self._refuse(events[0], f"the store has removed another event with the id {error.event_id!r}")
-        return new
+            if event.event_id in known:
+                self.differences.add_known(event, known[event.event_id])
+        stream_id = events[0].stream_id
+        return [
+            line for line in lines if line.event.stream_id != stream_id or line.event.event_id not in known
+        ]
 
-    async def _count_removed(self, events: list[Event]) -> int:
-        """Count the leading `events` that the store once held and has since removed.
+    async def _save_snapshots(self, lines: Sequence[Line]) -> None:
+        due: dict[str, Event] = {}
+        for event, _, _ in lines if self.awaiting_snapshot else ():
+            snapshot = self.awaiting_snapshot.get(event.stream_id)
+            if (
+                snapshot is not None
+                and event.version >= snapshot.version
+                and event.stream_id not in self.refused
+            ):
+                due.setdefault(event.stream_id, event)
 
-        The store remembers only their ids, so a read cannot find them. Instead, this sends an append with an impossible
-        expected version, which stores nothing but still recognises duplicates.
-        """
-        count = len(events)
-        while count:
-            timed = [*map(as_new, events[:count])]
-            # The node's check includes `occurred_at`, and the file does not say whether the original append had one.
-            for sent in ([replace(event, occurred_at=None) for event in timed], timed):
-                with suppress(EventIdReused, WrongExpectedVersion):
-                    result = await self._store.streams.append(
-                        events[0].stream_id, MAX_VERSION, sent, skip_known=self._skip_known
-                    )
-                    await self.duplicates.add(self._store.streams, result, sent)
-                    return count
-            count //= 2
-        return 0
+        async def save(event: Event) -> None:
+            await save_snapshot(self._store, self.awaiting_snapshot[event.stream_id], event)
+            del self.awaiting_snapshot[event.stream_id]
 
-    async def _find(self, stream_id: str, event_id: str) -> Event | None:
-        try:
-            return await self._store.streams.find_event(event_id, stream_id)
-        except NotFound:
-            return None
-
-    def _refuse(self, event: Event, reason: str) -> None:
-        line = self._lines[event.stream_id, event.version]
-        self.refused.setdefault(event.stream_id, f"line {line}: {reason}")
+        await _some_at_once(map(save, due.values()))
 
 
-def _batches(reader: Reader) -> Iterator[list[_Line]]:
-    """Yield batches of the file's items, with their line numbers.
+async def _some_at_once(calls: Iterable[Awaitable[None]]) -> None:
+    """Await the calls in groups, which share round trips and syncs. An error is raised once its group has ended."""
+    waiting = iter(calls)
+    while group := [*islice(waiting, _CALLS_AT_ONCE)]:
+        for error in filter(None, await asyncio.gather(*group, return_exceptions=True)):
+            raise error
 
-    For an archive, a `Beginning` item with the stream's first version is inserted before each stream's events.
-    """
-    lines: list[_Line] = []
-    size = 0
-    stream_id = None
-    is_archive = reader.header.kind == "archive"
-    for item in reader:
-        if is_archive and item.stream_id != stream_id:
-            stream_id = item.stream_id
-            lines.append((reader.line, Beginning(stream_id, item.version)))
-        if len(lines) >= BATCH_EVENTS or (lines and reader.size - size > BATCH_BYTES):
-            yield lines
-            lines = []
-            size = reader.size
-        lines.append((reader.line, item))
-    yield lines
+
+def _by_stream(events: Sequence[Event], placed: Placed) -> Iterable[tuple[Appended, list[Event]]]:
+    """Yield each stream's events, with the result that an append of only these would have had."""
+    known = {*placed.known}
+    indexes = defaultdict[str, list[int]](list)
+    for at, event in enumerate(events):
+        indexes[event.stream_id].append(at)
+    for stream_id, own in indexes.items():
+        versions = [placed.versions[at] for at in own]
+        skipped = len(known.intersection(own))
+        appended = Appended(
+            stream_id, min(versions), max(versions), placed.position, skipped == len(own), skipped
+        )
+        yield appended, [events[at] for at in own]
+
+
+def _of_stream(stream_id: str) -> Callable[[Line], bool]:
+    return lambda line: line.event.stream_id == stream_id
+
+
+def _from_on(first: Line) -> Callable[[Line], bool]:
+    return lambda line: (
+        line.event.stream_id == first.event.stream_id and line.event.version >= first.event.version
+    )
 
 
 def _why_not_lost(placeholder: Event) -> str:
@@ -394,86 +383,3 @@ def _why_not_lost(placeholder: Event) -> str:
         "backup` and `shoal restore` to keep the gap, or pass --no-snapshot to import the rest anyway: placeholders "
         "then become ordinary events, and aggregates ignore the gap"
     )
-
-
-def _why_uncovered(beginning: Beginning) -> str | None:
-    """Return why a stream whose oldest events are missing cannot be imported, or None if it can.
-
-    The import file must have a usable snapshot that replaces the events before `beginning`.
-    """
-    snapshot = beginning.snapshot
-    lacking = f"the file lacks its events before version {beginning.version}"
-    if snapshot is None:
-        return f"{lacking} and has no snapshot of them"
-    # The imported stream would look whole, so `load` would start from its first event once the state's class changes.
-    if not serves_aggregate(snapshot):
-        return (
-            f"{lacking}, and their snapshot holds a program's state, which only `shoal backup` can carry over"
-        )
-    if snapshot.version < beginning.version and not isinstance(snapshot.data, Mapping):
-        return f"{lacking}, and their snapshot is not an object that the next event can be folded into"
-    return None
-
-
-def _why_not_continued(last: Event, first: Event, held: int | None, recreated_from: int) -> str | None:
-    """Return why the file's `first` event cannot directly follow the store's `last` event, or None if it can.
-
-    Deleting and recreating a stream shifts its versions, so event counts are compared as well as versions. `held` is
-    the number of events that the stream has in the store, or None if old events were removed. `recreated_from` is the
-    version at which the stream was recreated in the source store, or 0 if no recreation is known.
-    """
-    begins = f"the file has it from version {first.version}"
-    if held != first.version - recreated_from:
-        if recreated_from and held is not None:
-            return (
-                f"{begins}. It was deleted and began again at version {recreated_from}, "
-                f"but the store has {held:,} events"
-            )
-        if last.version != first.version - 1:
-            return f"{begins}, but in the store it ends at {last.version}"
-    # The store's `last` event cannot precede the file's `first` event if its timestamp is later. Timestamps are the
-    # only check, because the file does not name the event before `first`.
-    if last.clock_us > max(first.epoch_us, first.clock_us):
-        return f"{begins}, but the store has other, newer events before that version"
-    return None
-
-
-def as_new(event: Event) -> NewEvent:
-    """Return what an import appends for an event."""
-    return NewEvent(
-        event.event_type,
-        event.data_raw,
-        _value(event.metadata_raw, event.metadata_type),
-        event.tags or None,
-        event.event_id,
-        event.data_content_type,
-        Microseconds(event.clock_us),
-    )
-
-
-def _value(raw: bytes | None, content_type: str | None) -> Any:
-    """Return a stored payload in a form that a store accepts. JSON stays encoded, so that no digit changes."""
-    if raw is None:
-        return None
-    return Raw(raw) if content_type is None else exact_value(raw, content_type)
-
-
-def _digest(event: Event) -> bytes:
-    data = event.data_raw
-    metadata = event.metadata_raw
-    if _is_device_record(event):
-        data = plain_numbers(data, cbor=event.content_type == CBOR)
-        fields = json.decode(metadata or b"", type=dict[str, Raw])
-        metadata = json.encode({key: value for key, value in fields.items() if key not in _ABOUT_TIME})
-    content = (data, event.content_type, metadata, event.metadata_type, event.tags)
-    return content_digest(event.event_type, *content, exact=True)
-
-
-def _is_device_record(event: Event) -> bool:
-    """Return whether a node has made the event from a record in a microcontroller's log."""
-    if event.metadata_type is not None or b'"crc"' not in (event.metadata_raw or b""):
-        return False
-    match event.metadata:
-        case {"device": str(device), "crc": int()}:
-            return event.event_id.startswith(f"{device}/")
-    return False

@@ -49,9 +49,11 @@ class Revivals:
         stream_id = first.stream_id
         page = await streams.read_page(stream_id, None, 1)
         begins = page.events[0].version
-        if page.begins_at is None and begins > 0:
+        # A shortened stream that comes back skips one version, which records that its beginning is missing.
+        is_marked = page.begins_at is not None and page.events[0].event_id == first.event_id
+        if begins > first.version if is_marked else page.begins_at is None and begins > 0:
             self.found = True
-            self.incomplete[stream_id] = begins - 1
+            self.incomplete[stream_id] = begins - 1 - is_marked
         if before >= begins:
             other = await streams.read_event(stream_id, before)
             # An earlier import has stored the stream's archives late, but they have kept their times.

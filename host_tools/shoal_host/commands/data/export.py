@@ -33,6 +33,10 @@ from shoal_host.terminal.progress import ProgressBar
 from shoal_host.terminal.signals import run_until_signalled
 
 _SUFFIXES: Final = (*SUFFIXES, ".csv", ".parquet")
+_WITHOUT_NAMES: Final = (
+    "the export leaves out the types and tags of any removed events, because the node's release is older or they are "
+    "too many: `shoal backup` keeps them"
+)
 
 
 class _Written(NamedTuple):
@@ -245,8 +249,10 @@ async def _write_lines(
         job = Export(store, selection, after=after)
         writer = Writer(source.header(await _start(job)), compression)
         await _read(job, lambda items: file.write(writer.encode(items)))
-        await asyncio.to_thread(file.write, writer.end(job.deleted))
+        await asyncio.to_thread(file.write, writer.end(job.deleted, job.removed_meanwhile))
         notes = _left_out(job) + await omissions(selection.stream_pattern, job.snapshots)
+        if job.lacks_names:
+            notes.append(_WITHOUT_NAMES)
         return _Written(writer.events, notes, job.deleted, source.backup_fields)
 
 

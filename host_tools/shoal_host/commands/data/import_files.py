@@ -15,7 +15,8 @@ from shoal.store.transfer.export_file import FILE_BYTES, DamagedFile, Reader
 from shoal.store.transfer.importing import Import
 from shoal_host.arguments.amounts import SIZES_BYTES, Amount
 from shoal_host.arguments.options import Target, environment, examples, target_options
-from shoal_host.event_files.deleted_streams import deleted_fields, deleted_notes, named
+from shoal_host.event_files.deleted_streams import deleted_fields, deleted_notes
+from shoal_host.terminal.differences import difference_fields, difference_notes, named
 from shoal_host.terminal.exits import CONFLICT, Failure, Interrupted, one_line
 from shoal_host.terminal.output import note, print_result
 from shoal_host.terminal.progress import ProgressBar
@@ -39,12 +40,12 @@ _DELETED: Final = "and may be incomplete here, so remove those that were importe
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
 )
 @click.option(
-    "--keep-order", is_flag=True, help="Also keep the order between streams. This can be much slower."
+    "--keep-order", is_flag=True, expose_value=False, help="Has no effect: every import keeps the order."
 )
 @click.option(
     "--no-snapshot",
     is_flag=True,
-    help="Import a stream even if it has a gap, or lacks its beginning and a snapshot. Its aggregate is then wrong.",
+    help="Import a stream even if that leaves a gap which the store cannot record. Its aggregate is then wrong.",
 )
 @click.option(
     "--reuse-ids",
@@ -63,7 +64,6 @@ _DELETED: Final = "and may be incomplete here, so remove those that were importe
 def import_files(
     files: tuple[Path, ...],
     *,
-    keep_order: bool,
     no_snapshot: bool,
     reuse_ids: bool,
     create_store: bool,
@@ -73,7 +73,8 @@ def import_files(
 ) -> None:
     """Import events from export files and archives.
 
-    Streams, ids, types, data, metadata, tags and times are restored. An import can be interrupted and repeated: an
+    Events keep their streams, ids, contents, times, order and versions, and those of one append are stored together.
+    Warnings say in what the copy differs from its original. An import can be interrupted and repeated: an
     event is skipped if its stream already has an event with the same id and content. If a stream is refused, the others
     are still imported, and the exit code is 3. A missing --store is created with --create-store, and also if the file
     was exported from a store of that name other than main.
@@ -82,11 +83,15 @@ def import_files(
     removed some of the events. Those are not stored again. "deleted_streams" names the streams that were deleted
     while the file was exported. With --reuse-ids, "with_newer_events" names the streams in which the imported events
     come after newer ones, and "incomplete" those that were deleted at a later version than the files have.
+
+    "renumbered" names the streams whose versions differ from the file's, "without_beginning" those that lack their
+    first events but look whole, and "with_deleted_events" those that still have events which the original has deleted.
+    "not_kept" lists what else differs: unselected, deletes, removed_names, order or appends.
     """
 
     async def run() -> Import:
         async with environment().connect(target) as store:
-            job = Import(store, keep_order=keep_order, require_snapshot=not no_snapshot, reuse_ids=reuse_ids)
+            job = Import(store, require_snapshot=not no_snapshot, reuse_ids=reuse_ids)
             try:
                 if create_store:
                     await _create_if_missing(store)
@@ -120,7 +125,7 @@ async def _import_all(job: Import, store: Store, files: tuple[Path, ...], max_si
         except OSError as error:
             raise Failure(f"{path} cannot be read ({error.strerror})") from error
         except asyncio.CancelledError:
-            raise Interrupted(outcome="unknown" if job.in_flight else "not-applied") from None
+            raise Interrupted(outcome="unknown" if job.target.in_flight else "not-applied") from None
     if job.refused:
         raise Failure(f"{len(job.refused):,} of the streams could not be imported", CONFLICT)
 
@@ -155,7 +160,7 @@ def _explain(error: ShoalError, job: Import, *, as_json: bool) -> None:
     if not as_json:
         for stream_id, reason in job.refused.items():
             note(one_line(f"shoal: refused stream {stream_id!r}, {reason}"))
-    error.add_note(_summary(job) + (", and one more batch may be stored" if job.in_flight else ""))
+    error.add_note(_summary(job) + (", and one more batch may be stored" if job.target.in_flight else ""))
     if job.duplicates.removed:
         error.add_note(_REMOVED)
     if job.placeholders:
@@ -164,15 +169,21 @@ def _explain(error: ShoalError, job: Import, *, as_json: bool) -> None:
         error.add_note(text)
     if job.awaiting_snapshot:
         names = ", ".join(map(repr, job.awaiting_snapshot))
-        error.add_note(f"the aggregates of {names:.200} are wrong until the import is complete")
+        error.add_note(
+            f"{names:.200} lack their snapshots, so their aggregates are wrong or refused until the import is complete"
+        )
     if isinstance(error, NotFound) and "store" in error.facts:
         error.add_note("to create it, pass --create-store")
-    if job.stored or job.in_flight:
+    if job.stored or job.target.in_flight:
         error.add_note("the import can be repeated: nothing is stored twice")
 
 
 def _warnings(job: Import, *, is_complete: bool = True) -> list[str]:
-    warnings = deleted_notes(job.deleted, _DELETED)
+    # An import that has failed before its first event has made no copy.
+    has_copied = is_complete or job.stored or job.duplicates.readable
+    warnings = (difference_notes(job.differences) if has_copied else []) + deleted_notes(
+        job.deleted, _DELETED
+    )
     if newer := sorted(job.revivals.with_newer_events):
         warnings.append(
             "these streams have newer events before the imported ones, and retention would remove those first. "
@@ -198,7 +209,7 @@ def _counts(job: Import) -> dict[str, object]:
         "incomplete": sorted(job.revivals.incomplete),
     }
     found = {name: value for name, value in (*rare.items(), *streams.items()) if value}
-    return counts | found | deleted_fields(job.deleted)
+    return counts | found | difference_fields(job.differences) | deleted_fields(job.deleted)
 
 
 def _summary(job: Import) -> str:

@@ -33,7 +33,7 @@ from shoal.store.common.checks import check_event_count
 from shoal.store.copies import Copy
 from shoal.types import JSON, Limits, NewEvent
 
-_DEPTH: Final = 3
+EVENT_DEPTH: Final = 3
 """The number of JSON objects and arrays that enclose an event's payload in the request body."""
 
 
@@ -81,7 +81,7 @@ async def receive(call: Call, query: NoQuery) -> web.StreamResponse:
 
 def _validate(raw: bytes, limits: Limits, access: Access) -> tuple[list[Copy], dict[int, str]]:
     """Return the valid events, and an error message for each invalid one. Raises Forbidden, InvalidRequest."""
-    events = bodies.decode(raw, JSON, Copies, bodies.deeper(limits, _DEPTH)).events
+    events = bodies.decode(raw, JSON, Copies, bodies.deeper(limits, EVENT_DEPTH)).events
     check_event_count(len(events), limits, "/events")
     copies: list[Copy] = []
     invalid: dict[int, str] = {}
@@ -94,14 +94,15 @@ def _validate(raw: bytes, limits: Limits, access: Access) -> tuple[list[Copy], d
                 ids[sent.stream_id] = set()
             if sent.event_id in ids[sent.stream_id]:
                 raise InvalidRequest("the same event_id occurs twice in one request")
-            copies.append(Copy(place, sent.stream_id, _propose(sent, limits)))
+            copies.append(Copy(place, sent.stream_id, propose_copy(sent, limits)))
             ids[sent.stream_id].add(sent.event_id)
         except InvalidRequest as error:
             invalid[place] = error.detail
     return copies, invalid
 
 
-def _propose(sent: CopiedEvent, limits: Limits) -> TimedEvent:
+def propose_copy(sent: CopiedEvent, limits: Limits) -> TimedEvent:
+    """Validate an event of another store. Raises InvalidRequest."""
     content_type = metadata = metadata_type = None
     if sent.data_base64 is not None:
         # This temporary event only serves to check the data against its content type, as an append would.

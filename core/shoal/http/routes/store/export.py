@@ -19,12 +19,12 @@ from shoal.http.formats.ndjson import telling_of_damage
 from shoal.http.protocol import cancellation, negotiation
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.pacing import STREAMED_PAGE_BYTES, write_parts
-from shoal.http.protocol.params import Pattern, ReadQuery, Since, Texts, Until
+from shoal.http.protocol.params import Pattern, ReadQuery, Since, Text, Texts, Until
 from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.http.routes.store.events import confined
 from shoal.model import event_json
 from shoal.model.encoding.names import check_writable_stream_id
-from shoal.store.common.beginnings import MOST_STREAMS, FirstEvent
+from shoal.store.common.beginnings import MOST_STREAMS, FirstEvent, RemovedPage
 from shoal.store.common.checks import check_stream_texts
 from shoal.store.common.read_memory import charged_to
 from shoal.types import Event, EventFilter
@@ -64,6 +64,12 @@ class OmissionsQuery(ReadQuery, frozen=True, kw_only=True):
     stream_pattern: Pattern | None = None
 
 
+class RemovedQuery(ReadQuery, frozen=True, kw_only=True):
+    """`after` is the `next` of the previous page."""
+
+    after: Text | None = None
+
+
 class Omissions(msgspec.Struct, frozen=True):
     """What streams have besides events. An export includes only those snapshots that replace removed events."""
 
@@ -79,10 +85,14 @@ class FirstEvents(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class StreamStart(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Only a shortened stream has `begins_at`. If that is the given version, `snapshot` may cover what was removed."""
+    """Only a shortened stream has `begins_at`. If that is the given version, `snapshot` may cover what was removed.
+
+    `recreated` says that the stream was deleted, and began again at the given version.
+    """
 
     begins_at: int | None = None
     snapshot: event_json.SavedSnapshot | None = None
+    recreated: bool = False
 
 
 class StreamStarts(msgspec.Struct, frozen=True):
@@ -111,10 +121,25 @@ async def beginnings(call: Call, query: ReadQuery) -> web.StreamResponse:
         check_writable_stream_id(first.stream_id, call.context.limits, f"/streams/{at}/stream_id")
         call.access.check(first.stream_id)
     starts = [
-        StreamStart(begins_at, None if snapshot is None else event_json.snapshot(snapshot, call.media))
-        for begins_at, snapshot in await call.store._starts(firsts, "local")  # noqa: SLF001 - only for exports
+        StreamStart(
+            begins_at, None if snapshot is None else event_json.snapshot(snapshot, call.media), recreated
+        )
+        for begins_at, snapshot, recreated in await call.store._starts(firsts, "local")  # noqa: SLF001 - only for exports
     ]
     return call.respond_with_data(StreamStarts(starts))
+
+
+@ROUTES.add(
+    "GET",
+    "/export/removed",
+    "read",
+    "List the types and tags of removed events",
+    Response("A page of names", RemovedPage),
+    all_streams=True,
+)
+async def removed(call: Call, query: RemovedQuery) -> web.StreamResponse:
+    """Respond with what a whole export carries, so that the conditions and queries of its copy stay safe."""
+    return call.respond(await call.store._removed(query.after or "", "local"))  # noqa: SLF001 - only for exports
 
 
 @ROUTES.add("GET", "/export/omissions", "read", "Count what an export lacks", Response("Counts", Omissions))
@@ -193,7 +218,12 @@ async def _send(call: Call, query: ExportQuery) -> web.StreamResponse:
             except Unavailable as error:
                 await response.write(writer.failure(error.detail))
                 raise
-    await write_parts(call.request, response, await asyncio.to_thread(writer.end, source.deleted), call.share)
+    await write_parts(
+        call.request,
+        response,
+        await asyncio.to_thread(writer.end, source.deleted, source.removed_meanwhile),
+        call.share,
+    )
     await response.write_eof()
     return response
 
