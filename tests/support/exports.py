@@ -59,7 +59,10 @@ async def beginnings(store: Store, selection: EventFilter) -> dict[str, tuple[in
     for at, item in enumerate(items):
         if isinstance(item, Beginning):
             assert (items[at + 1].stream_id, items[at + 1].version) == (item.stream_id, item.version)
-            found[item.stream_id] = (item.version, item.snapshot and item.snapshot.data)
+            if item.recreated:
+                assert (item.stream_id, item.version) == ("again", 4)
+            else:
+                found[item.stream_id] = (item.version, item.snapshot and item.snapshot.data)
     assert export.beginnings_removed == len(found)
     assert export.snapshots == sum(data is not None for _, data in found.values())
     return found

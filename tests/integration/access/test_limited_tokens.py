@@ -35,6 +35,7 @@ CONFINED = {
     "/append-channel",
     "/read-channel",
     "/copies",
+    "/import",
     "/scavenge",
     "/series",
     "/latest",

@@ -143,6 +143,9 @@ REQUESTS: dict[str, list[Request]] = {
     "POST /copies": bodies(
         *({"events": [{"stream_id": name, "occurred_at": 0, **NEW[0]}]} for name in ("kitchen-9", "secret"))
     ),
+    "POST /import": bodies(
+        *({"events": [{"stream_id": name, "occurred_at": 0, **NEW[0]}]} for name in ("kitchen-6", "secret"))
+    ),
     "POST /append": bodies(
         *({"writes": [{"stream_id": name, "events": NEW}]} for name in ("kitchen-9", "secret")),
         {

@@ -37,6 +37,7 @@ READS = sorted(
             "/counts",
             "/export/beginnings",
             "/export/omissions",
+            "/export/removed",
             "/latest",
             "/overrides",
             "/series",

@@ -24,7 +24,7 @@ from shoal.storage.extents import (
 from shoal.storage.filters import glob
 from shoal.storage.queries.placeholders import has_placeholders
 from shoal.store.common.ports import Bounds
-from shoal.types import EventFilter
+from shoal.types import MAX_VERSION, EventFilter
 
 LEAST_POSITIONS = 1_024
 """Scanning fewer positions than this is as quick as looking up the streams."""
@@ -83,6 +83,18 @@ def first_possible(connection: apsw.Connection, selection: EventFilter, bounds: 
     return next(
         (part.low for part, _ in places_of(connection, selection, bounds).parts(bounds)), bounds.high + 1
     )
+
+
+@reads(no_payloads)
+def next_position(connection: apsw.Connection, low: int) -> int:
+    """Return the first position from `low` on that has a row, or MAX_VERSION. Removals and imports leave long gaps."""
+    try:
+        return (
+            connection.execute("SELECT min(position) FROM event WHERE position >= ?", (low,)).get
+            or MAX_VERSION
+        )
+    except apsw.CorruptError:  # the read that needs this row reports the damage
+        return low
 
 
 def _streams(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> list[_Stream] | None:

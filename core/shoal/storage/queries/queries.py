@@ -26,7 +26,7 @@ from shoal.storage.queries.parked import (
     replaying,
 )
 from shoal.storage.queries.placeholders import count_placeholders, is_placeholder
-from shoal.storage.queries.places import first_possible
+from shoal.storage.queries.places import first_possible, next_position
 from shoal.storage.queries.related import related_rows
 from shoal.storage.queries.removals import cut_streams, has_cut, has_deleted_streams, removable, removed_names
 from shoal.storage.queries.retention import (
@@ -85,6 +85,7 @@ __all__ = [
     "may_have_snapshot",
     "misdated_streams",
     "near_limits",
+    "next_position",
     "parked_among",
     "parked_before",
     "parked_between",

@@ -475,6 +475,9 @@ class Queries(Protocol):
         The object is valid only until the current database query ends.
         """
 
+    def next_position(self, connection: Any, low: int) -> int:
+        """Return the first position from `low` on that has a row, or MAX_VERSION."""
+
     def first_possible(self, connection: Any, selection: EventFilter, bounds: Bounds) -> int:
         """Return the first position of a forward read that can match `selection`, or the position after `bounds`."""
 
