@@ -57,6 +57,7 @@ TARGETS = st.sampled_from(
         ("POST", "/v1/streams/s"),
         ("POST", "/v1/append"),
         ("POST", "/v1/appends"),
+        ("POST", "/v1/import"),
         ("POST", "/v1/query"),
         ("PUT", "/v1/streams/s/snapshots/1"),
         ("PUT", "/v1/subscriptions/s"),
@@ -172,6 +173,41 @@ def test_a_valid_body_with_a_few_bytes_changed_is_accepted_or_refused(
     for _ in range(data.draw(st.integers(1, 3))):
         raw[data.draw(st.integers(0, len(raw) - 1))] = data.draw(st.integers(0, 255))
     assert is_valid_response(*client.call(*target, bytes(raw), Content_Type=media))
+
+
+NAMED = st.sampled_from(["s", "t", "$s", "", "\x00"])
+NUMBERS = st.sampled_from([-5, -1, 0, 1, 7, 2**40, 2**48, 2**53 - 1, 2**53, 2**64]) | SCALARS
+COPIES = st.fixed_dictionaries(
+    {
+        "stream_id": NAMED,
+        "event_id": st.sampled_from("abcdefgh"),
+        "event_type": NAMED,
+        "occurred_at": st.just(1_700_000_000_000_000),
+        "data": st.booleans(),
+    }
+)
+BEGINNINGS = st.fixed_dictionaries({"version": NUMBERS, "shortened": st.booleans()})
+REMOVALS = st.fixed_dictionaries(
+    {"beginnings": st.dictionaries(NAMED, BEGINNINGS, max_size=2)},
+    optional={"types": st.lists(NAMED, max_size=2), "tags": st.lists(NAMED, max_size=2)},
+)
+IMPORTS = st.fixed_dictionaries(
+    {"events": st.lists(COPIES, max_size=2), "removals": REMOVALS},
+    optional={
+        name: st.dictionaries(NAMED, NUMBERS, max_size=1) for name in ("expected_versions", "reuse_ids")
+    },
+)
+
+
+@pytest.mark.slow
+@given(IMPORTS)
+@settings(max_examples=in_soak(400))
+def test_any_import_is_stored_or_changes_nothing(client: Client, value: Any) -> None:
+    head = client.node.store("main").head
+    sent = encoded(value, "application/json")
+    status, body = client.call("POST", "/v1/import/with-removals", sent, Content_Type="application/json")
+    assert is_valid_response(status, body), (status, body)
+    assert status < 300 or client.node.store("main").head == head
 
 
 PATH = st.text(st.sampled_from("abc/%.?&=~$*012FfüÄ-_ "), max_size=20)

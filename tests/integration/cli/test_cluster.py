@@ -421,6 +421,44 @@ async def test_a_node_with_data_is_adopted(cluster: InProcessCluster, tmp_path: 
 
 
 @pytest.mark.slow
+async def test_adoption_shifts_a_stream_that_the_cluster_has_deleted_but_brings_back_none_of_its_events(
+    cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("shoal_host.commands.boards.cluster.ADOPTED_WAIT_S", 0.1)
+    alone = tmp_path / "alone"
+    same = {"event_type": "t", "data": 1, "event_id": "same"}
+    async with running_node(alone) as node:
+        await node.call("PUT", "/v1/streams/early/snapshots/1", {"data": {"n": "saved before its event"}})
+        for stream in ("s", "early"):
+            await node.append(stream, *({"event_type": "t", "data": {"n": {"$sum": 1}}} for _ in range(4)))
+        await node.call("PUT", "/v1/streams/s/snapshots/1", {"data": {"n": {"$sum": 2}}})
+        await shoal("scavenge", "s", "--keep-versions", "2", "--yes", "--url", node.url)
+        await node.append("u", same)
+    leader = await cluster.grow(1)
+    for stream, events in (("s", range(3)), ("u", [same])):
+        await leader.http.append(stream, *events)
+        await leader.http.call("DELETE", f"/v1/streams/{stream}")
+    asked = ("cluster", "add", "n2", "--adopt", str(alone), "--url", leader.http.url)
+    assert "main/u. Nothing was written" in (await shoal(*asked, code=3)).stderr
+    assert (await leader.http.call("GET", "/v1/streams")).json["streams"] == []
+    async with running_node(alone) as node:
+        await node.call("DELETE", "/v1/streams/u")
+    # The first try stands for an adoption that is interrupted at its very end.
+    for moved in (False, True):
+        with monkeypatch.context() as patch:
+            if not moved:
+                patch.setattr("shoal_host.admin.adopt._move_aside", lambda directory: directory)
+            said = (await shoal(*asked, code=4)).stderr
+        assert ("before you rely on it: main/s\n" in said, "no tombstones" in said) == (True, True)
+        assert (await leader.http.call("GET", "/v1/streams/s")).json["begins_at"] == 4
+        for stream in ("s", "early"):
+            assert (await leader.http.call("GET", f"/v1/streams/{stream}/aggregate")).json["state"] == {
+                "n": 4
+            }
+    assert (await leader.http.call("GET", "/v1/streams/early/snapshots/1")).status == 200
+
+
+@pytest.mark.slow
 async def test_the_current_directory_is_adopted(
     cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -200,19 +200,12 @@ async def test_a_deleted_stream_comes_back_only_on_request(old: Board, file: Pat
     assert "2 events were stored" in await old.shoal("import", file, "--reuse-ids")
 
 
-async def test_the_order_between_streams_can_be_kept(old: Board, new: Board, file: Path) -> None:
+@pytest.mark.parametrize("options", [(), ("--keep-order",)])
+async def test_the_order_between_streams_is_kept(old: Board, new: Board, file: Path, options) -> None:
     for name in "abab":
         await old.count_to(name, 1)
     await old.shoal("export", file)
-    await new.shoal("import", file, "--keep-order")
-    assert await new.content() == await old.content()
-
-
-async def test_an_event_stays_after_its_cause(old: Board, new: Board, file: Path) -> None:
-    for n, name in enumerate("abacb"):
-        await old.add(name, NewEvent("t", n, {"causation_id": f"e{n - 1}"}, event_id=f"e{n}"))
-    await old.shoal("export", file)
-    await new.shoal("import", file)
+    await new.shoal("import", file, *options)
     assert await new.content() == await old.content()
 
 
@@ -255,8 +248,7 @@ async def test_a_stream_whose_aggregate_would_be_wrong_is_refused(
 ) -> None:
     await cut(old, snapshot)
     await old.count_to("whole", 1)
-    if snapshot is not None:
-        await new.count_to("s", 1)
+    await new.count_to("s", 1)
     await old.shoal("export", file)
     output = await new.shoal("import", file, code=3)
     assert "aggregate would be wrong" in output
@@ -326,16 +318,17 @@ async def test_an_archive_does_not_continue_events_that_were_deleted_before_it(
     assert "deleted and began again at version 2" in await new.shoal("import", file, code=3)
 
 
-async def test_a_damaged_file_is_refused_with_what_was_stored(
+async def test_a_damaged_file_is_refused_with_the_whole_appends_that_were_stored(
     old: Board, new: Board, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(importing, "BATCH_EVENTS", 2)
-    await old.count_to("s", 6)
+    await old.count_to("s", 2)
+    await old.count_to("s", 4)
     await old.shoal("export", file)
     whole = file.read_bytes()
     file.write_bytes(whole.replace(b'"$sum":4', b'"$sum":9'))
     output = await new.shoal("import", file, code=7)
-    assert "line 5 does not match its checksum" in output
+    assert "line 7 does not match its checksum" in output
     assert "2 events were stored" in output
     file.write_bytes(whole)
     assert "4 events were stored, 2 were" in await new.shoal("import", file)
@@ -504,7 +497,7 @@ async def test_the_end_line_counts_the_names_for_which_it_has_no_room(old, share
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("deleting")
-@pytest.mark.parametrize("commit", ["99698b2", "0ed3285"])
+@pytest.mark.parametrize("commit", ["99698b2", "7fdfafe"])
 async def test_releases_accept_a_file_that_names_deleted_streams(old: Board, file: Path, commit: str) -> None:
     await old.shoal("export", file)
     environ = released.environ_of(await asyncio.to_thread(released.build, commit))

@@ -93,12 +93,12 @@ def has_cut(connection: apsw.Connection, definition: Definition) -> bool:
 
 
 @reads(no_payloads)
-def removed_names(connection: apsw.Connection, after: str, count: int) -> list[tuple[str, str]]:
+def removed_names(connection: apsw.Connection, last_name: str, count: int) -> list[tuple[str, str]]:
     """Return the next `count` of the types and tags that removed events had, as (kind, name) in ascending order.
 
-    `after` is the last one that the caller has, written as `kind:name`, or is empty.
+    `last_name` is the last one that the caller has, written as `kind:name`, or is empty.
     """
-    kind, _, name = after.partition(":")
+    kind, _, name = last_name.partition(":")
     sql = "SELECT kind, name FROM removed WHERE (kind, name) > (?, ?) AND kind != 'any' ORDER BY kind, name LIMIT ?"
     return [*connection.execute(sql, (kind, name, count))] if has_deletions(connection) else []
 

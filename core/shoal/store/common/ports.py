@@ -554,8 +554,8 @@ class Queries(Protocol):
     def removed_match(self, connection: Any, query: Query, after: int, removed: Removed) -> int | None:
         """Return the last position above `after` at which a removed event, or one in `removed`, may have matched."""
 
-    def removed_names(self, connection: Any, after: str, count: int) -> list[tuple[str, str]]:
-        """Return the next (kind, name) of the types and tags of removed events. `after` is `kind:name`, or empty."""
+    def removed_names(self, connection: Any, last_name: str, count: int) -> list[tuple[str, str]]:
+        """Return the next types and tags of removed events, as (kind, name). `last_name` is `kind:name`, or empty."""
 
     def has_deleted_streams(self, connection: Any) -> bool:
         """Return whether any stream was deleted, and has no events since."""

@@ -31,15 +31,17 @@ def data(shoal: Shell) -> list[object]:
 
 def warned(shoal: Shell, *files: str) -> dict[str, list[str]]:
     counts = shoal.json("import", *files, "--reuse-ids")
-    return {name: value for name, value in counts.items() if isinstance(value, list)}
+    assert counts["renumbered"] == ["order"]
+    return {name: counts[name] for name in ("with_newer_events", "incomplete") if name in counts}
 
 
-def test_a_whole_stream_comes_back_without_a_warning_also_in_a_repeated_import(shoal: Shell) -> None:
+def test_a_whole_stream_comes_back_with_only_new_versions_also_in_a_repeated_import(shoal: Shell) -> None:
     shoal("delete", "order")
     assert warned(shoal, "part.jsonl") == {"incomplete": ["order"]}
     assert warned(shoal, "old.jsonl") == {}
     shoal("append", "order", "t", "5")
-    assert shoal("import", "old.jsonl", "--reuse-ids").stderr == ""
+    (said,) = shoal("import", "old.jsonl", "--reuse-ids").stderr.splitlines()
+    assert ("have other versions" in said, said.endswith(": order")) == (True, True)
     assert data(shoal) == [0, 1, 2, 3, 4, 5]
 
 
@@ -56,8 +58,9 @@ def test_newer_events_are_reported_even_if_backdated_and_can_be_put_in_order(sho
     shoal("delete", "order")
     shoal.clock.advance(days * DAY_MS + 1)
     shoal("append", "order", "t", "5", "--occurred-at", "2001-01-01T00:00:00Z")
-    said = shoal("import", "old.jsonl", "--reuse-ids").stderr
-    assert ("have newer events" in said, said.endswith(": order\n"), said.count("\n")) == (True, True, 1)
+    order, versions, newer = shoal("import", "old.jsonl", "--reuse-ids").stderr.splitlines()
+    assert ("order between streams" in order, "other versions" in versions) == (True, True)
+    assert ("have newer events" in newer, newer.endswith(": order")) == (True, True)
     assert data(shoal) == [5, 0, 1, 2, 3, 4]
     shoal("export", "newer.jsonl", "--pattern", "order")
     shoal("delete", "order")
@@ -72,7 +75,7 @@ def test_an_event_between_two_attempts_is_reported(shoal: Shell) -> None:
     assert warned(shoal, "old.jsonl") == {"with_newer_events": ["order"]}
 
 
-def test_older_events_and_a_shortened_beginning_are_no_cause_for_a_warning(shoal: Shell) -> None:
+def test_older_events_and_a_shortened_beginning_are_not_taken_for_newer_events(shoal: Shell) -> None:
     elsewhere = Shell()
     elsewhere.clock.advance(DAY_MS)
     elsewhere("append", "order", "t", "5")
