@@ -160,8 +160,9 @@ def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: b
     cluster's streams, verifies the copy, and moves the data directory aside. Then start the node, and it is
     added. It is safe to repeat an interrupted adoption.
 
-    Adoption keeps streams, versions, events and snapshots, but not subscriptions. The cluster assigns new positions,
-    and keeps the snapshots that it has already. Each event's time is kept as its `occurred_at`.
+    Adoption keeps events, with their order and versions, and snapshots. It leaves out subscriptions, policies, deleted
+    streams and all else, and says so. The cluster assigns new positions, and keeps the snapshots that it has already.
+    Each event's time is kept as its `occurred_at`. A stream that was shortened needs feature level 9.
     If the cluster already has the first events of a stream, only the later events are appended. If the cluster has
     different events in a stream of the same name, nothing is written.
     """
