@@ -82,6 +82,13 @@ SETS: Final = (
         expected_s=60,
     ),
     LongSet(
+        "copies",
+        1,
+        "4 stores with a past, each imported or adopted in every way",
+        ("tests/integration/cli/test_copies_give_the_same_answers.py",),
+        expected_s=140,
+    ),
+    LongSet(
         "roll-ups",
         1,
         "40 nodes whose series must survive removals, power cuts and late events",
