@@ -34,7 +34,6 @@ from typing import Any, Final
 
 from shoal.model.encoding.names import PRIVATE_PREFIX
 from shoal.model.lost import LOST_STREAM
-from shoal.model.machine.commands import Append
 from shoal.model.machine.feature_levels import CUTS
 from shoal.model.machine.machine import StoreState
 from shoal.salvage.backups.earlier import EarlierFolders, fill_gaps, has_gaps, repeat_deletes
@@ -43,7 +42,7 @@ from shoal.salvage.backups.rows import Backup, add_copied, add_names, add_rows, 
 from shoal.salvage.directory import DamagedDirectory, DamagedStore
 from shoal.salvage.evidence import COPIED, EVENT_TREES, ROLL_UP_TREES, Evidence, FoundIn
 from shoal.salvage.gaps import Gaps
-from shoal.salvage.logged import Matcher, Reached, add_logged_names, commands_of, logged_events
+from shoal.salvage.logged import Matcher, Reached, add_logged_names, events_with_skips, logged_events
 from shoal.salvage.losses import Losses, listed
 from shoal.salvage.names import Names
 from shoal.salvage.replay import Start
@@ -412,11 +411,11 @@ class Examination:
         """Return the entry that appended the store's last position, and whether the numbers of events add up."""
         after = reached.entry
         lacking = self.state.position - reached.position
-        for entry, _, command in commands_of(self._directory, self._store):
+        for logged in events_with_skips(self.evidence, self.names, self._directory, self._store):
             # An entry is applied as a whole, so its other commands count even when no event is lacking any more.
-            if entry > reached.entry and isinstance(command, Append) and (lacking > 0 or entry == after):
-                after = entry
-                lacking = lacking - sum(len(write.events) for write in command.writes)
+            if logged.entry > reached.entry and (lacking > 0 or logged.entry == after):
+                after = logged.entry
+                lacking -= 1 + logged.skipped
         if lacking > 0:  # The journal has too few events, so the file is ahead of it or the match was wrong.
             after = max(reached.entry, self._directory.catalog_index or self._directory.journal.last_index)
         return after, lacking == 0

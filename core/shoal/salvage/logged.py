@@ -6,15 +6,25 @@ destroyed, and shows how far the file had come if its meta table is lost.
 `Matcher` looks up each event of the journal by its id, in the scratch tables `candidate` (the copies of rows) and
 `by_id` (the index of ids). An event that is not found was either destroyed or refused, and its neighbours tell which.
 If the journal has A, B, C and D, and A and D are at positions 7 and 10, then B and C were at 8 and 9. If D is at 9, one
-of the two was refused, and neither is added.
+of the two was refused, and neither is added. The positions that an import has skipped count like events.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from itertools import islice
 from typing import Final, NamedTuple
 
-from shoal.model.machine.commands import Append, Command, Proposal, ProposedEvent, SaveSnapshot
+from shoal.model.machine.commands import (
+    Append,
+    Command,
+    DeleteStream,
+    ImportEvents,
+    Proposal,
+    ProposedEvent,
+    SaveSnapshot,
+)
 from shoal.model.machine.stored_ids import encode_tags
 from shoal.raft.log import Kind
 from shoal.salvage.directory import DamagedDirectory, DamagedStore, proposal_of
@@ -42,6 +52,10 @@ class Logged(NamedTuple):
     event: ProposedEvent
     earliest_us: int
     reading_us: int
+    skipped: int = 0
+    """How many positions an import has skipped directly before the event."""
+    version: int | None = None
+    """The event's version, if an import has skipped to it."""
 
 
 def commands_of(directory: DamagedDirectory, store: DamagedStore) -> Iterator[tuple[int, Proposal, Command]]:
@@ -75,6 +89,42 @@ def logged_events(directory: DamagedDirectory, store: DamagedStore) -> Iterator[
                 yield Logged(index, number, write.stream_id, event, earliest_us, proposal.reading_us)
 
 
+def events_with_skips(
+    evidence: Evidence, names: Names, directory: DamagedDirectory, store: DamagedStore
+) -> Iterator[Logged]:
+    """Yield the same events as `logged_events`, with what their imports have probably skipped."""
+    # An entry says where its streams begin if they have no events, but not whether they had any. They had none if the
+    # journal has none since their last delete, and the file confirms that the earlier versions are not readable.
+    sql = (
+        "SELECT 1 FROM head WHERE name = ?1 AND visible_from >= ?3 "
+        "UNION ALL SELECT 1 FROM deletion WHERE stream = ?2 AND version + 1 >= ?3"
+    )
+    events = logged_events(directory, store)
+    unused = Counter[str]()
+    live: set[str] = set()
+    for _, _, command in commands_of(directory, store):
+        if isinstance(command, DeleteStream):
+            live.discard(command.stream_id)
+        firsts: dict[str, int] = {}
+        skipped = 0
+        for name, wanted in command.beginnings.items() if isinstance(command, ImportEvents) else ():
+            first = max(wanted.version, unused[name] + wanted.is_shortened)
+            if name not in live and evidence.one(sql, name, names.id_of(name), first):
+                skipped += first - unused[name]
+                firsts[name] = unused[name] = first
+        for write in command.writes if isinstance(command, Append) else ():
+            for logged in islice(events, len(write.events)):
+                live.add(logged.stream_id)
+                unused[logged.stream_id] += 1
+                # All skips of a command precede its first event.
+                yield logged._replace(skipped=skipped, version=firsts.pop(logged.stream_id, None))
+                skipped = 0
+
+
+def _positions_of(events: Iterable[Logged]) -> int:
+    return sum(1 + each.skipped for each in events)
+
+
 class Matcher:
     """Adds the journal's copies of destroyed rows to the evidence. The hash chains later accept or reject them."""
 
@@ -99,13 +149,13 @@ class Matcher:
         waiting: list[Logged] = []
         # This is the last position according to the file's meta table, or 0 if that table is lost.
         stated_position = int((store.meta or {}).get("position", 0))
-        for logged in logged_events(directory, store):
+        for logged in events_with_skips(self._evidence, self._names, directory, store):
             position = self._position_of(logged)
             # The file had this id before it had applied this entry, so the entry is a retry that stored nothing.
             if position is not None and logged.entry > store.applied_index and position <= stated_position:
                 continue
             if position is not None and position > (reached.position if reached else 0):
-                self._fill(waiting, reached, position)
+                self._fill(waiting, reached, position - logged.skipped)
                 self._add(logged, position)
                 reached = Reached(logged.entry, position)
                 waiting = []
@@ -117,7 +167,8 @@ class Matcher:
         if reached is None:
             return None
         # An entry is applied as a whole, so its remaining events count too.
-        return Reached(reached.entry, reached.position + sum(each.entry == reached.entry for each in waiting))
+        remaining = _positions_of(each for each in waiting if each.entry == reached.entry)
+        return Reached(reached.entry, reached.position + remaining)
 
     def _position_of(self, logged: Logged) -> int | None:
         """Return where the event was stored, None if that is unknown, or 0 if another append stored its id."""
@@ -140,8 +191,10 @@ class Matcher:
         """Give the positions before `end` to the events that left no trace, unless some of those were refused."""
         # If the events fill the gap exactly, all were stored. Before the first match, the gap's beginning is unknown,
         # so they are added on trial, and the hash chains reject any wrong copy.
-        if reached is None or reached.position + len(waiting) + 1 == end:
-            for position, logged in enumerate(waiting, end - len(waiting)):
+        position = end - _positions_of(waiting) - 1
+        if reached is None or reached.position == position:
+            for logged in waiting:
+                position += 1 + logged.skipped
                 self._add(logged, position)
 
     def _add(self, logged: Logged, position: int) -> None:
@@ -155,7 +208,7 @@ class Matcher:
         stream = self._names.id_of(logged.stream_id)
         if logged.command != self._command:
             sql = "SELECT epoch_us FROM candidate WHERE position = ? ORDER BY source DESC"
-            before_us = evidence.one(sql, position - 1) or 0
+            before_us = evidence.one(sql, position - 1 - logged.skipped) or 0
             self._command, self._epoch_us = logged.command, max(before_us + 1, logged.earliest_us)
         if stream is None:
             return
@@ -167,19 +220,21 @@ class Matcher:
                 self._versions[stream] = row.version
                 self._epoch_us = row.epoch_us
                 return
-        self._versions[stream] = version = self._version_of(stream, position)
+        self._versions[stream] = version = self._version_of(stream, position, logged.version)
         leading = (position, stream, version, event.event_type, event.event_id, event.own_id)
         content = (event.data, event.content_type, event.metadata, event.metadata_type, tags)
         times = (self._epoch_us, logged.reading_us)
         # None stands for the event's hash, which the journal does not have.
         evidence.add("event", FoundIn.JOURNAL, (*leading, *times, *content, None, event.occurred_us))
 
-    def _version_of(self, stream: int, position: int) -> int:
+    def _version_of(self, stream: int, position: int, skipped_to: int | None) -> int:
         one = self._evidence.one
         # A unary plus keeps SQLite from choosing an index by that column.
         version = one("SELECT version FROM by_stream WHERE position = ? AND +stream = ?", position, stream)
         if version is not None:
             return int(version)
+        if skipped_to is not None:
+            return skipped_to
         previous_version = self._versions.get(stream)
         if previous_version is None:
             sql = "SELECT version FROM candidate WHERE stream = ? AND +position < ? ORDER BY version DESC"

@@ -7,8 +7,8 @@ For each command, `_adapted` first relaxes the checks that a loss could make fai
 the command against `_View`, and the change is written to the new file. At the end, the deletes and cuts are repeated
 that the damaged file shows, but whose entries are lost. A *cut* removes a stream's oldest events.
 
-- The replay is *shifted* once entries are missing, or if its start is not exact. Later events may then get other
-  versions and positions than they had, and are reported as unverified.
+- The replay is *shifted* once entries are missing, if its start is not exact, or once an import may have skipped lost
+  versions. Later events may then get other versions and positions than they had, and are reported as unverified.
 - It is *displaced* once it has inserted placeholders for versions that a command proves. Later events then get higher
   positions, and are reported as unverified too.
 - An append is *doubted* if it is stored now, but may originally have been refused.
@@ -50,6 +50,7 @@ from shoal.model.machine.commands import (
     CutSkippingRollUps,
     CutStream,
     DeleteStream,
+    ImportEvents,
     Proposal,
     RemoveRollUps,
     ResetSubscription,
@@ -490,6 +491,8 @@ class Replayer:
         now = self._displacement.of
         if isinstance(command, AppendAndSave) and (self._shifted or not self._evidence.is_whole("snapshot")):
             self._view.least_revision = command.document.version - 1
+        if isinstance(command, ImportEvents):
+            command = self._with_doubted_beginnings(command)
         if isinstance(command, Append):
             writes = [
                 replace(w, expected_version=self._expect(w.stream_id, w.expected_version))
@@ -514,6 +517,17 @@ class Replayer:
         # A subscription's command may now name the wrong events. Dropping it only causes redeliveries.
         positions_moved = self._shifted or self._displacement
         return None if positions_moved and isinstance(command, Settle | ResetSubscription) else command
+
+    def _with_doubted_beginnings(self, command: ImportEvents) -> ImportEvents:
+        """Mark a stream as shortened if it may have lost all its events, so that a later batch cannot begin it anew."""
+        doubted = {
+            name: replace(wanted, is_shortened=True)
+            for name, wanted in command.beginnings.items()
+            if self._may_be_short(name) and not (self._view.head(name) or Head(-1)).live
+        }
+        if doubted:  # The original command may have skipped no positions.
+            self._shifted = self._losses.new_history = True
+        return replace(command, beginnings=command.beginnings | doubted)
 
     def _expect(self, stream_id: str, expected: int) -> int:
         """Return the version to expect. If the sender had seen versions that are lost, add their placeholders first."""

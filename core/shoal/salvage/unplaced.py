@@ -92,7 +92,7 @@ class Unplaced:
         lacking = {each.stream for each in report.lost}
         # A collected event whose stream is unknown (NULL) matches any stream.
         sql = "SELECT 1 FROM unplaced WHERE digest = ? AND coalesce(stream = ?, 1)"
-        for _, _, stream, event, epoch_us, reading_us in events:
+        for _, _, stream, event, epoch_us, reading_us, *_ in events:
             self._tick()
             if (
                 # A loss that is tied to no stream may have hit any of them. The event is exported unless its stream has
