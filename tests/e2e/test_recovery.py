@@ -256,7 +256,9 @@ def test_the_printed_commands_keep_all_that_any_copy_has_held(tmp_path, names, f
 # -- mistakes; each returns what the owner has, once the manual's section has been followed -------------
 
 
-SELECTED_AND_RENUMBERED = r".*the file is a selection.*\n.*other versions than their originals.*: orders\n"
+UNDO_WARNINGS = (
+    r".*the file is a selection.*\n.*the order.*\n.*other versions than their originals.*: orders\n"
+)
 
 
 def follow_manual(site, title):
@@ -274,7 +276,7 @@ def follow_manual(site, title):
 def soft_delete(site):
     site.make_mistake("shoal delete orders", "deleted stream 'orders'")
     follow_manual(site, "A deleted stream")
-    assert re.fullmatch(SELECTED_AND_RENUMBERED, site.notes)
+    assert re.fullmatch(UNDO_WARNINGS, site.notes)
     return {}
 
 
@@ -283,7 +285,7 @@ def soft_delete_and_newer_events(site):
     site.make_mistake("shoal delete orders", "deleted stream 'orders'")
     site.store("orders", [9000])
     follow_manual(site, "A deleted stream with newer events")
-    assert re.fullmatch(SELECTED_AND_RENUMBERED, site.notes)
+    assert re.fullmatch(UNDO_WARNINGS, site.notes)
     return {"orders": [*before, "<orders 9000>"]}
 
 

@@ -11,8 +11,8 @@ from shoal_host.terminal.exits import one_line
 SHOWN_NAMES: Final = 20
 _NOT_KEPT: Final[Mapping[NotKept, str]] = {
     "unselected": (
-        "the file is a selection, so the copy may lack events and deletes of its original. Its events come after "
-        "those that this store had"
+        "the file is a selection, so the copy may lack events and deletes of its original. In the order of all "
+        "events, the file's come after those that this store had"
     ),
     "deletes": (
         "deleted streams are not copied. Their names take new events here, also after a hard delete, and any events "
@@ -22,7 +22,10 @@ _NOT_KEPT: Final[Mapping[NotKept, str]] = {
         "the types and tags of any removed events are not copied, so a condition or a query may miss those events. "
         "They need the export of a whole store by 0.10 or later, feature level 9, and an admin for all streams"
     ),
-    "order": "the order between streams may differ from the original's, because some events were stored separately",
+    "order": (
+        "the order between streams may differ from the original's, because this store had later events already, or "
+        "because some come from archives"
+    ),
     "appends": (
         "some events that were appended together were not stored together, because of a limit, a refused stream or a "
         "feature level below 9"
@@ -32,6 +35,10 @@ _OF_STREAMS: Final = {
     "renumbered": (
         "these streams have other versions than their originals, because events are missing or this store has had "
         "others. Check their state before you rely on it"
+    ),
+    "unverified": (
+        "the file lacks the earlier events of these streams, so those in this store may be others than the "
+        "original's. Check their state before you rely on it"
     ),
     "without_beginning": (
         "these streams lack their first events, but look whole. To record that, an import needs feature level 9, "
@@ -56,6 +63,7 @@ def difference_fields(found: Differences) -> dict[str, list[str]]:
     fields: dict[str, list[str]] = {
         "not_kept": [name for name in _NOT_KEPT if name in found.not_kept],
         "renumbered": sorted(found.renumbered),
+        "unverified": sorted(found.unverified - found.renumbered),
         "without_beginning": sorted(found.without_beginning),
         "with_deleted_events": sorted(found.with_deleted_events),
     }

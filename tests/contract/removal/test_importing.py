@@ -90,15 +90,24 @@ async def test_a_deleted_stream_continues_above_its_old_versions_and_still_refus
         await store.streams.append("s", 2, [NewEvent("t", {})])
 
 
-async def test_skipped_versions_make_the_store_forget_no_ids(store):
+@pytest.mark.parametrize("deleted", [["other"], ["other", "s"]])
+async def test_skipped_versions_make_the_store_forget_no_ids(store, deleted):
     old = [NewEvent("t", {}, event_id="old")]
-    await store.streams.append("deleted", NO_STREAM, old)
-    await store.streams.delete("deleted")
+    for name in deleted:
+        await store.streams.append(name, NO_STREAM, old)
+        await store.streams.delete(name)
     await imported(store, Beginning("s", 10**9), event("s", 10**9), event("s", 10**9 + 1))
     await store.streams.scavenge("s", keep_versions=1, require_snapshot=False)
     await store.streams.delete("s")
-    with pytest.raises(EventDeleted):
-        await store.streams.append("deleted", ANY_VERSION, old)
+    for name in deleted:
+        with pytest.raises(EventDeleted):
+            await store.streams.append(name, ANY_VERSION, old)
+
+
+async def test_a_snapshot_that_was_saved_before_the_import_does_not_stand_in_for_the_beginning(store):
+    await store.snapshots.save("s", 99, {"n": 777})
+    await imported(store, Beginning("s", 100), event("s", 100))
+    assert await store.snapshots.list("s") == []
 
 
 @pytest.mark.parametrize("version", [MAX_VERSION, 10**30])

@@ -119,10 +119,24 @@ async def test_a_shortened_stream_comes_back_from_a_delete_with_its_snapshot(old
     await cut(old, 2)
     await old.shoal("export", file)
     await old.store.streams.delete("s")
-    for _ in range(2):
-        assert await differences(old, file, "--reuse-ids") == {"renumbered": ["s"]}
+    for order in ({"not_kept": ["order"]}, {}):
+        assert await differences(old, file, "--reuse-ids") == {"renumbered": ["s"]} | order
         assert (await old.store.aggregate("s")).state == {"n": 21}
         assert (await old.store.streams.read_page("s")).begins_at == 7
+
+
+@pytest.mark.parametrize("is_later", [False, True])
+async def test_a_fork_whose_versions_fit_by_chance_is_named(old, new, tmp_path, is_later):
+    await old.add("order", NewEvent("placed", {}))
+    await old.shoal("export", tmp_path / "shared.jsonl")
+    await new.shoal("import", tmp_path / "shared.jsonl")
+    sides = [(new, ["cancelled"]), (old, ["paid", "shipped"])]
+    for side, types in reversed(sides) if is_later else sides:
+        await side.add("order", *(NewEvent(name, {}) for name in types))
+    await old.store.streams.scavenge("order", keep_versions=1, require_snapshot=False)
+    await old.shoal("export", tmp_path / "since.jsonl", "--after", "1")
+    said = await differences(new, tmp_path / "since.jsonl", "--no-snapshot")
+    assert (said["unverified"], said.get("renumbered")) == (["order"], None)
 
 
 async def test_a_refused_stream_splits_only_the_appends_that_it_shares(old, new, tmp_path):

@@ -13,6 +13,7 @@ from tests.support.copies.questions import Answers, Refused
 OTHER_VERSIONS = ("renumbered", "refused", "incomplete")
 NAMING = (
     *OTHER_VERSIONS,
+    "unverified",
     "without_beginning",
     "with_deleted_events",
     "with_newer_events",

@@ -24,7 +24,8 @@ class Deletion(msgspec.Struct, frozen=True, gc=False):
     - `total` is that count just after this removal.
     - `known_from` is the first version whose id was still remembered at the time of this removal.
     - `recreated_from` (cuts only) is the first version after the stream's latest delete.
-    - `uncounted` (cuts only) is the count just before the oldest remembered id was removed.
+    - `uncounted` is the count just before the oldest remembered id was removed. A delete needs it only if an import has
+      skipped versions.
     """
 
     epoch_us: int
@@ -51,12 +52,14 @@ class Deletion(msgspec.Struct, frozen=True, gc=False):
         return self.total - (visible_from - self.known_from) if self.uncounted is None else self.uncounted
 
 
-def delete(known_from: int, end: int, epoch_us: int, total: int) -> Deletion:
+def delete(known_from: int, end: int, epoch_us: int, total: int, most_ids: int) -> Deletion:
     """Return the `Deletion` record for a soft delete of a stream's events before version `end`.
 
     The store remembers the ids of deleted events for a while. It has already forgotten those before version
-    `known_from`.
+    `known_from`. The other versions have at most `most_ids` ids, because those that an import has skipped have none.
     """
+    if most_ids < min(end - known_from, KNOWN_IDS):
+        return Deletion(epoch_us, total + most_ids, known_from, uncounted=total)
     known_from = max(known_from, end - KNOWN_IDS)
     return Deletion(epoch_us, total + end - known_from, known_from)
 

@@ -571,7 +571,10 @@ def _delete(state: StoreState, view: View, command: DeleteStream, clock_us: int,
     deletion = None
     if not command.hard and level >= DELETED_IDS_REFUSED:
         epoch_us = max(state.epoch_us, clock_us)
-        deletion = delete(_known_from(state, head), head.version + 1, epoch_us, state.deleted_ids)
+        end = most_ids = head.version + 1
+        if level >= IMPORTS and (last := head.deletion) is not None:
+            most_ids = end - head.visible_from + last.total - last.before_known(head.visible_from)
+        deletion = delete(_known_from(state, head), end, epoch_us, state.deleted_ids, most_ids)
         state.deleted_ids = deletion.total
     # The first readable version moves beyond the last one. A recreated stream continues with that version.
     after = Head(head.version, head.version + 1, command.hard, deletion)

@@ -420,12 +420,14 @@ class StoreDb:
     def _cut(self, change: StreamCut, index: int) -> None:
         head = change.head
         number, last_hash = self._put_head(change.stream_id, head)
+        execute = self.db.connection.execute
         if not head.live and head.deletion is not None:
             # An import has skipped versions. They have no rows, so the hash chain continues from where it ended.
             save_deletion(self.db.connection, number, head.version, last_hash, head.deletion)
+            # A snapshot that was saved before the import cannot reflect the missing events.
+            execute("DELETE FROM snapshot WHERE stream=? AND version<=?", (change.stream_id, head.version))
         if change.roll_ups is not None:
             self._save_roll_ups(change.roll_ups, index)
-        execute = self.db.connection.execute
         last: list[Any] = execute(
             "SELECT position, chain FROM event WHERE stream=? AND version=?", (number, head.visible_from - 1)
         ).fetchall()

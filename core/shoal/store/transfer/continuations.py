@@ -33,11 +33,13 @@ _TO_MARK: Final = (
 class Fit(NamedTuple):
     """How a stream's events fit the store. `gap` says why they should be refused, and what to do.
 
-    `is_unmarked` says that the stream would lack its first events, and still look whole.
+    `is_unmarked` says that the stream would lack its first events, and still look whole. `is_unverified` says that
+    the events would follow others that may not be the original's.
     """
 
     gap: str | None = None
     is_unmarked: bool = False
+    is_unverified: bool = False
     snapshot: Snapshot | None = None
 
 
@@ -71,8 +73,11 @@ async def fit_of(
     # The store has the stream without `first`, so the file must continue where the store ends.
     last = (await streams.read_page(first.stream_id, page.version, 1)).events[-1]
     held = page.version + 1 - page.events[0].version if page.begins_at is None else None
-    reason = _why_not_continued(last, first, held, recreated_from)
-    return Fit(snapshot=beginning.snapshot) if reason is None else Fit(_wrong(reason))
+    if (reason := _why_not_continued(last, first, held, recreated_from)) is not None:
+        return Fit(_wrong(reason), is_unverified=True)
+    # An event that happened before `first` but was stored after it is a copy, such as one from an archive. Any other
+    # may be this store's own, as after a fork, and end at the right version by chance.
+    return Fit(is_unverified=last.epoch_us < first.epoch_us, snapshot=beginning.snapshot)
 
 
 async def has_deleted_events(streams: Streams, first: Event) -> bool:

@@ -17,6 +17,8 @@ class Differences:
     def __init__(self) -> None:
         self.renumbered: set[str] = set()
         """The streams in which an event has another version than in its file."""
+        self.unverified: set[str] = set()
+        """The streams that were continued, although the file does not show that their earlier events fit."""
         self.without_beginning: set[str] = set()
         """The streams that lack their first events, although the store has no record of that."""
         self.with_deleted_events: set[str] = set()

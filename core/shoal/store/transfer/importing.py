@@ -197,6 +197,8 @@ class Import:
             return
         if fit.is_unmarked:
             self.differences.without_beginning.add(stream_id)
+        if fit.is_unverified:
+            self.differences.unverified.add(stream_id)
         if fit.snapshot is not None:
             self.awaiting_snapshot[stream_id] = fit.snapshot
         if self._names is None and not is_archive:
@@ -270,17 +272,20 @@ class Import:
         events = [line.event for line in lines]
         streams = {event.stream_id for event in events}
         versions = self._versions
+        reused = {name: deletion for name in streams if (deletion := self._deletions.get(name)) is not None}
         placed = await self.target.send(
             Batch(
                 events,
                 {} if versions is None else {name: versions.get(name, NO_STREAM) for name in streams},
-                {name: deletion for name in streams if (deletion := self._deletions.get(name)) is not None},
+                reused,
                 removals_of(lines, self._header, self._names) if self.target.takes_removals else None,
             )
         )
         self.stored += len(events) - len(placed.known)
         self.placeholders += sum(event.lost for event in events)
         self.differences.add_batch(events, placed)
+        if reused and len(placed.known) < len(events):  # They come back after all that was appended since.
+            self.differences.not_kept.add("order")
         if versions is not None:
             versions.update(zip((event.stream_id for event in events), placed.versions, strict=True))
         for appended, own in _by_stream(events, placed) if placed.known or self._reuse_ids else ():

@@ -84,8 +84,9 @@ def import_files(
     while the file was exported. With --reuse-ids, "with_newer_events" names the streams in which the imported events
     come after newer ones, and "incomplete" those that were deleted at a later version than the files have.
 
-    "renumbered" names the streams whose versions differ from the file's, "without_beginning" those that lack their
-    first events but look whole, and "with_deleted_events" those that still have events which the original has deleted.
+    "renumbered" names the streams whose versions differ from the file's, "unverified" those whose earlier events
+    may not be the original's, "without_beginning" those that lack their first events but look whole, and
+    "with_deleted_events" those that still have events which the original has deleted.
     "not_kept" lists what else differs: unselected, deletes, removed_names, order or appends.
     """
 
