@@ -60,7 +60,9 @@ async def test_streams_begin_at_their_versions_and_every_reader_passes_the_gaps(
     expected.append(("cut", version + 2))
     assert await places(store) == await places(store, types=("t",)) == expected
     assert (await store.subscriptions.stats("all")).lag == len(expected)
-    assert [(each.stream_id, each.version) for each in await store.subscriptions.pull("all")] == expected
+    # A pull may end where the database does, and leave the newest events to the next one.
+    pulled = [each for _ in range(2) for each in await store.subscriptions.pull("all", wait_ms=0)]
+    assert [(each.stream_id, each.version) for each in pulled] == expected
     assert [(await store.streams.read_page(name)).begins_at for name in ("cut", "again")] == [version, None]
     assert (job.differences.renumbered, job.differences.not_kept) == (set(), set())
     with pytest.raises(BeginningRemoved):

@@ -53,4 +53,8 @@ def test_an_import_does_not_fold_events_into_a_programs_state(shoal, tmp_path):
     shoal("snapshot", "save", "a", "--force")
     shoal("scavenge", "a", "--keep-versions", "2", "--yes")
     shoal("export", file := str(tmp_path / "a.jsonl"))
-    assert "shoal backup" in Shell()("import", file, code=3).stderr
+    copy = Shell()
+    copy("import", file)
+    assert versions(copy) == [2]
+    kept = copy.json("snapshot", "show", "a")
+    assert (kept["data"], kept["metadata"]) == ({"cents": 15}, {"$kind": "Account/1(cents)"})
