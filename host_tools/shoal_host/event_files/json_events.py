@@ -67,6 +67,7 @@ class _WholeEvent(msgspec.Struct, forbid_unknown_fields=True):
     stream_id: str | None = None
     version: Any = None
     position: Any = None
+    recreated: bool = False
     check: str | None = None
 
 

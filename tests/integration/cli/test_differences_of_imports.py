@@ -115,6 +115,17 @@ async def test_a_stream_that_began_again_since_the_last_copy_is_named_and_the_ad
     assert (await new.store.aggregate("s")).state == (await old.store.aggregate("s")).state
 
 
+async def test_the_line_of_a_recreated_stream_can_be_appended_like_any_other(old, new, file):
+    await old.count_to("s", 1)
+    await old.store.streams.delete("s")
+    await old.count_to("s", 2)
+    await old.shoal("export", file)
+    edited = file.with_name("edited.jsonl")
+    edited.write_text("\n".join(file.read_text().splitlines()[1:-1]))
+    await new.shoal("append", "s", "-", "--file", edited)
+    assert await new.content() == await old.content()
+
+
 async def test_a_shortened_stream_comes_back_from_a_delete_with_its_snapshot(old, file):
     await cut(old, 2)
     await old.shoal("export", file)
