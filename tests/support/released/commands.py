@@ -28,6 +28,8 @@ from shoal.model.machine.commands import (
     DeleteSubscription,
     DropStore,
     ExtendLeases,
+    FirstVersion,
+    ImportEvents,
     Parked,
     ProposedEvent,
     RemoveRetention,
@@ -104,6 +106,7 @@ def entries(generation_of: Callable[[str], int]) -> Iterator[list[Command]]:
     yield from _level_four()
     yield from _level_five()
     yield from _level_six()
+    yield from _level_nine()
     other = Append("second", [Write("s", ANY_VERSION, [event(1)])])
     yield [other, other, CreateStore(MAIN), DropStore("second")]
     yield [other, DropStore("never made")]
@@ -314,3 +317,31 @@ def _level_six() -> Iterator[list[Command]]:
     rows = [RollUpRow(*row) for row in found]
     # The first is refused, because it does not know of the removal in `_level_four`.
     yield [RollUpAndCut(MAIN, "blanks-1", 6, Removed(), 0, removals, hour_ms, rows) for removals in (0, 1)]
+
+
+def _level_nine() -> Iterator[list[Command]]:
+    def copies(stream_id: str, *numbers: int, data: bytes = b"1") -> TimedWrite:
+        events = [
+            TimedEvent(f"id-{n}", own_id=True, event_type="copied", data=data, occurred_us=n) for n in numbers
+        ]
+        return TimedWrite(stream_id, ANY_VERSION, events)
+
+    # The stream `g` was deleted, so it skips versions that follow remembered ids.
+    beginnings = {
+        "short": FirstVersion(5_000, is_shortened=True),
+        "g": FirstVersion(900_000, is_shortened=False),
+    }
+    writes = [copies("short", 90), copies("g", 91), copies("short", 92)]
+    batch = ImportEvents(
+        MAIN, writes, beginnings=beginnings, removed_types=["spent"], removed_tags=["coupon"]
+    )
+    yield [batch, batch]
+    yield [
+        ImportEvents(MAIN, [copies("short", 92, 93)]),
+        ImportEvents(MAIN, [copies("short", 90, data=b"2")]),
+        ImportEvents(MAIN, [copies("short", 94), copies("c", 95)]),
+        ImportEvents(MAIN, [], removed_tags=["later"]),
+        ImportEvents(MAIN, []),
+    ]
+    yield [append("short", ANY_VERSION, 96, condition=forbids(("spent",), ("coupon",)))]
+    yield [DeleteStream(MAIN, "g", ANY_VERSION, hard=False)]
