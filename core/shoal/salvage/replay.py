@@ -519,7 +519,7 @@ class Replayer:
         return None if positions_moved and isinstance(command, Settle | ResetSubscription) else command
 
     def _with_doubted_beginnings(self, command: ImportEvents) -> ImportEvents:
-        """Mark a stream as shortened if it may have lost all its events, so that a later batch cannot begin it anew."""
+        """Mark a stream as shortened if it may have lost all its events, so that a later batch cannot recreate it."""
         doubted = {
             name: replace(wanted, is_shortened=True)
             for name, wanted in command.beginnings.items()
