@@ -195,13 +195,16 @@ class OtherHistory(ShoalError):
     """The position dates from before the store was restored, recovered or recreated.
 
     After any of these operations, the same position may refer to a different event. The store therefore gets a new
-    history id, by which this case is detected.
+    history id, by which this case is detected. After a restore, the positions up to `shared_through` still mean the
+    same events. `shared_through` is None if the store cannot tell.
     """
 
     code = "other-history"
     title = "The position belongs to another history of the store"
 
-    def __init__(self, expected_history: str, actual_history: str, detail: str = "") -> None:
+    def __init__(
+        self, expected_history: str, actual_history: str, detail: str = "", shared_through: int | None = None
+    ) -> None:
         super().__init__(
             detail
             or f"the position belongs to history {expected_history[:40]!r}, but the store's history is now "
@@ -212,6 +215,9 @@ class OtherHistory(ShoalError):
         )
         self.expected_history = expected_history
         self.actual_history = actual_history
+        self.shared_through = shared_through
+        if shared_through is not None:
+            self.facts["shared_through"] = shared_through
 
 
 class EventDeleted(ShoalError):

@@ -100,7 +100,7 @@ SELECTIONS = st.builds(
 
 @pytest.mark.slow
 @given(SELECTIONS)
-def test_a_selection_is_recognised_in_any_order_and_a_wider_one_is_not(selection):
+def test_a_selection_is_recognised_in_any_order_and_one_with_another_tag_is_not(selection):
     async def scenario():
         store = MemoryStore("main", FakeClock())
         for tags in ((), selection.tags[:1], selection.tags):
@@ -119,11 +119,11 @@ def test_a_selection_is_recognised_in_any_order_and_a_wider_one_is_not(selection
             query,
         )
         await store.project(replace(first, selection=turned))
-        wider = EventFilter(
-            (*selection.types, "z"), selection.tags, selection.tags_match, selection.stream_pattern, query
+        other = EventFilter(
+            selection.types, (*selection.tags, "z"), selection.tags_match, selection.stream_pattern, query
         )
         with pytest.raises(OtherRevision):
-            await store.project(replace(first, selection=wider))
+            await store.project(replace(first, selection=other))
         await store.project(replace(first, revision=2))
         assert await seen(first) == expected
 

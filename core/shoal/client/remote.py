@@ -26,6 +26,7 @@ from shoal.client.causation import RemoteCausation
 from shoal.client.environment import token_of, urls_of
 from shoal.client.http_request import HttpExchange, tls_context_for
 from shoal.client.members import is_node_url
+from shoal.client.projections import send_report
 from shoal.client.retention import RemoteRetention
 from shoal.client.retry import RetryPolicy
 from shoal.client.selections import UNLIMITED, require_int, stream_path, time_params
@@ -55,6 +56,7 @@ from shoal.store.api.series_request import SeriesRequest, in_turns, local_time, 
 from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.beginnings import FirstEvent, RemovedPage, Start
 from shoal.store.common.imports import Batch, Placed
+from shoal.store.common.projection_reports import ProjectionReport
 from shoal.types import CBOR, AggregateResult, Consistency, Moment
 
 if TYPE_CHECKING:
@@ -138,6 +140,9 @@ class RemoteStore(AsyncOnly):
         from shoal.client.imports import send_batch
 
         return await send_batch(self._transport, batch)
+
+    async def _report_projection(self, name: str, report: ProjectionReport, history: str) -> None:
+        await send_report(self._transport, name, report, history)
 
     async def aggregate(
         self,

@@ -29,6 +29,7 @@ from shoal.storage.engine.writer import Writer
 from shoal.storage.queries import queries
 from shoal.storage.series.summaries import StoreSummaries
 from shoal.storage.series.summaries_db import SummariesDb
+from shoal.storage.tables.descent import shared_through
 from shoal.storage.tables.oversized import storable
 from shoal.store.common.archives import Archives
 from shoal.store.local import LocalStore
@@ -276,6 +277,9 @@ class Stores:
             failures=self._failures,
             clock_state=self._clock_state,
             damage=lambda: describe(self._damage.known),
+            shared_through=lambda former: shared_through(
+                self._engine.catalog.meta, (name, created_index), former
+            ),
         )
         self._readers[name] = readers
         self._contexts[name] = context

@@ -53,6 +53,7 @@ from shoal.model.machine.commands import (
     ImportEvents,
     Proposal,
     RemoveRollUps,
+    ReportProjection,
     ResetSubscription,
     RollUpAndCut,
     Settle,
@@ -516,7 +517,8 @@ class Replayer:
             return replace(command, new=replace(new, first=now(new.first), last=now(new.last)))
         # A subscription's command may now name the wrong events. Dropping it only causes redeliveries.
         positions_moved = self._shifted or self._displacement
-        return None if positions_moved and isinstance(command, Settle | ResetSubscription) else command
+        has_positions = isinstance(command, Settle | ResetSubscription | ReportProjection)
+        return None if positions_moved and has_positions else command
 
     def _with_doubted_beginnings(self, command: ImportEvents) -> ImportEvents:
         """Mark a stream as shortened if it may have lost all its events, so that a later batch cannot recreate it."""

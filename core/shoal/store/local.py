@@ -19,6 +19,7 @@ from shoal.store.api.series_request import SeriesRequest, warned_if_sampled
 from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.beginnings import PAGE_NAMES, SNAPSHOT_BYTES, FirstEvent, RemovedPage, Start
 from shoal.store.common.imports import Batch, Placed
+from shoal.store.common.projection_reports import ProjectionReport
 from shoal.store.common.time_bounds import check_bounds
 from shoal.store.copies import LocalCopies
 from shoal.store.descriptions import LocalDescriptions
@@ -142,6 +143,11 @@ class LocalStore:
 
     async def _import(self, batch: Batch) -> Placed:
         return await self.imports.append_batch(batch)
+
+    async def _report_projection(self, name: str, report: ProjectionReport, history: str) -> None:
+        if history:
+            await self.require_history(history)
+        await self.subscriptions.progress.projections.report(name, report)
 
     def private_document(self, name: str) -> PrivateDocument:
         """Return a replicated document for the leader's internal state. It is writable only in the current term."""

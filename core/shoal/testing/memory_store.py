@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from secrets import token_hex
 from typing import Any, Final, TypeVar, cast
 
 from shoal.base.clock import Clock, WallReading
@@ -51,7 +52,7 @@ class MemoryStore(LocalStore):
 
     @property
     def history(self) -> str:
-        """The id of this store's event log. A test can change it to simulate a restore from a backup."""
+        """The id of this store's event log, which no other store has. A test can change it to simulate a restore."""
         return self._context.history()
 
     @history.setter
@@ -96,6 +97,8 @@ class _Context(StoreContext):
     """Follows its caller to another event loop, and does the work that is due by the clock before each read."""
 
     def __init__(self, name: str, clock: Clock, limits: Limits) -> None:
+        # Tests often share a database. Its projections must not take the store of one test for that of another.
+        history = token_hex(8)
         log = InstantLog()
         database = MemoryDatabase()
         loop = ClockLoop(clock)
@@ -115,7 +118,7 @@ class _Context(StoreContext):
             now_ms=clock.monotonic_ms,
             leadership=log,
             parked=database.parked_counts,
-            history=lambda: "memory",
+            history=lambda: history,
             archives=cast("Archives", NoArchives()),
             clock_state=lambda: steady.observe(clock.wall(), clock.monotonic_ms()),
         )

@@ -30,6 +30,7 @@ from shoal.model.lost import LOST_STREAM, is_lost
 from shoal.model.machine.commands import Definition
 from shoal.model.machine.stored_ids import decode_tags
 from shoal.model.reads.query import compile_filter
+from shoal.model.reads.selection import Selection, filter_of
 from shoal.model.rows import CONTENT_TYPE, DATA, EVENT_TYPE, STREAM_ID, TAGS, Row
 from shoal.types import EventFilter, decode_payload
 
@@ -68,13 +69,15 @@ class Selector(msgspec.Struct, frozen=True):
 
 
 def compile_selector(definition: Definition) -> Selector:
-    """Compile a definition that was made by `make_definition`."""
+    """Compile a definition that was made by `make_definition`, or by a report of a projection."""
     wanted: Any = exact_value(definition.selector, None)
     match definition.type:
         case "stream":
             return _stream(wanted)
-        case "all":
-            return _filtered(EventFilter(), _EVERY)
+        case "all" | "projection":
+            return _filtered(
+                filter_of(msgspec.convert(wanted, Selection)) if wanted else EventFilter(), _EVERY
+            )
         case "event_type":
             types = (wanted,) if isinstance(wanted, str) else tuple(wanted)
             return _filtered(EventFilter(types=types), tuple(("type", name) for name in types))
@@ -138,11 +141,11 @@ def _tagged(wanted: Any) -> Selector:
 
 def _filtered(selection: EventFilter, routes: tuple[tuple[str, str], ...]) -> Selector:
     selected = compile_filter(selection)
-    if selection.tags:
+    if selection.tags or selection.query:
 
         def matches(row: Row) -> bool:
             raw = row[TAGS]
-            return raw is not None and selected(row[STREAM_ID], row[EVENT_TYPE], decode_tags(raw))
+            return selected(row[STREAM_ID], row[EVENT_TYPE], () if raw is None else decode_tags(raw))
     else:
 
         def matches(row: Row) -> bool:

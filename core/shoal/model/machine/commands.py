@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import msgspec
 
@@ -206,10 +206,14 @@ class DropStore(_Logged, frozen=True, tag=6):
     store: str
 
 
+StoredType = Literal[SubscriptionType, "projection"]
+"""Only `ReportProjection` makes the type `projection`. Its selector is a `shoal.model.reads.selection.Selection`."""
+
+
 class Definition(_Logged, frozen=True):
     """The validated definition of a subscription. `selector` is JSON. `start_from` is kept as the caller gave it."""
 
-    type: SubscriptionType
+    type: StoredType
     selector: bytes
     start_from: Beginning | int
 
@@ -252,7 +256,7 @@ class DeleteSubscription(_Logged, frozen=True, tag=9):
 
     store: str
     name: str
-    of_type: SubscriptionType | None = None
+    of_type: StoredType | None = None
     created_us: int | None = None
 
 
@@ -301,6 +305,19 @@ class ResetSubscription(_Logged, frozen=True, tag=12):
     name: str
     to: Beginning | int
     created_us: int | None = None
+
+
+class ReportProjection(_Logged, frozen=True, tag=31):
+    """Create or move the subscription that mirrors a projection's tables. Requires feature level 9.
+
+    The checkpoint goes back to `position` only if `may_go_back` is set.
+    """
+
+    store: str
+    name: str
+    selector: bytes
+    position: int
+    may_go_back: bool
 
 
 class ChangeTokens(_Logged, frozen=True, tag=13):
@@ -448,6 +465,7 @@ SubscriptionCommand = (
     | ReplayParked
     | ResetSubscription
     | ExtendLeases
+    | ReportProjection
 )
 Command = (
     Append
@@ -478,6 +496,7 @@ Command = (
     | SetArchivingRetention
     | SetRollingRetention
     | RemoveRetention
+    | ReportProjection
 )
 
 

@@ -83,6 +83,7 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
     9: (
         "An import or an adoption keeps the versions of a stream that lacks its first events, and records that lack.",
         "An import keeps the types and tags of removed events, so that conditions and queries still notice them.",
+        "`follow` tells the node how far a projection has come, so that the status reports a stall.",
     ),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""
@@ -192,6 +193,9 @@ FIELDS_IN_TEMPLATES: Final = 8
 
 IMPORTS: Final = 9
 """From this level on, the `ImportEvents` command is available."""
+
+PROJECTIONS_REPORT: Final = 9
+"""From this level on, the `ReportProjection` command is available."""
 
 
 class LevelStatus(msgspec.Struct, frozen=True):

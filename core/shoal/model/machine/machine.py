@@ -41,6 +41,7 @@ from shoal.model.machine.commands import (
     ImportEvents,
     RemoveRetention,
     RemoveRollUps,
+    ReportProjection,
     RollUpAndCut,
     SaveSnapshot,
     SetRetention,
@@ -55,6 +56,7 @@ from shoal.model.machine.feature_levels import (
     DELETED_IDS_REFUSED,
     IMPORTS,
     LATEST_LEVEL,
+    PROJECTIONS_REPORT,
     ROLL_UPS,
     require_level,
 )
@@ -301,6 +303,8 @@ def decide(
         case CorrectTimes():
             decision = _correct(state, command)
         case _:
+            if isinstance(command, ReportProjection):
+                require_level(level, PROJECTIONS_REPORT, "a report of a projection")
             decision = Decision(*decide_subscription(state, view, command, clock_us))
     return decision
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from enum import Enum, auto
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -19,17 +19,21 @@ from shoal.model.machine.commands import (
     ExtendLeases,
     Parked,
     ReplayParked,
+    ReportProjection,
     ResetSubscription,
     Settle,
     SubscriptionCommand,
 )
 from shoal.model.reads.query import check_reached
-from shoal.types import Beginning, Subscription, SubscriptionOptions
+from shoal.model.reads.selection import Selection
+from shoal.types import Beginning, Subscription, SubscriptionOptions, SubscriptionType
 
 HOLD_MS: Final = 30 * 86_400_000
 """The default time for which a subscription protects its unacknowledged events from removal."""
 OUTPUT_PREFIX: Final = "$output:"
 """An output connector stores its progress in a subscription, named with this prefix plus the output's name."""
+PROJECTION_PREFIX: Final = "$projection:"
+"""The followers of a projection report to a subscription, named with this prefix plus the projection's name."""
 USE_AS_IT_IS: Final = ". To use the subscription as it is, pass any_selector=True"
 _OUTPUT_MARK: Final = SubscriptionOptions(max_in_flight=0)
 """How `Owner.OUTPUT` is stored, in place of a subscription's options. Stored data and older nodes rely on this value.
@@ -72,17 +76,36 @@ class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return Owner.OUTPUT if self.options.max_in_flight == _OUTPUT_MARK.max_in_flight else Owner.CLIENT
 
     @property
+    def is_projection(self) -> bool:
+        """Whether the subscription mirrors a projection's tables. It then has no consumers, and records no losses."""
+        return self.definition.type == "projection"
+
+    @property
+    def protects_events(self) -> bool:
+        """Whether removals wait for the subscription. Nobody asks for a projection's, so it must not fill the disk."""
+        return not self.is_projection or self.options.retention_hold_max_ms is not None
+
+    @property
     def subscription(self) -> Subscription:
         """The public view of the subscription, as returned to users."""
         return Subscription(
             self.name,
-            self.definition.type,
-            exact_value(self.definition.selector, None),
+            *_public_selector(self.definition),
             self.definition.start_from,
             self.options,
             self.checkpoint,
             self.created_us,
         )
+
+
+def _public_selector(definition: Definition) -> tuple[SubscriptionType, Any]:
+    """Return the type and the selector. Clients know no type for projections, so they get the closest wider one."""
+    if definition.type != "projection":
+        return definition.type, exact_value(definition.selector, None)
+    selection = msgspec.json.decode(definition.selector, type=Selection)
+    if selection.stream_pattern is not None:
+        return "event_pattern", selection.stream_pattern
+    return ("event_type", [*selection.types]) if selection.types else ("all", None)
 
 
 def create_for_output(store: str, output: str, definition: Definition) -> CreateSubscription:
@@ -169,6 +192,8 @@ def decide_subscription(
             return _delete(_require_current(view, command), command)
         case ResetSubscription():
             return _reset(state, _require_current(view, command), command, clock_us)
+        case ReportProjection():
+            return _report(state, view.subscription(command.name), command, clock_us)
 
 
 def _decide_in_generation(
@@ -301,6 +326,34 @@ def _reset(state: Clocked, known: SubscriptionState, command: ResetSubscription,
         known, generation=generation, checkpoint=to, advanced_us=generation, settled=(), attempts=()
     )
     return SubscriptionChanged(changed, forget_after=to), SubscriptionResult(changed)
+
+
+def is_news(known: SubscriptionState, report: ReportProjection) -> bool:
+    """Return whether a report changes the projection's subscription."""
+    # Followers of one name may have a database each. If they are stalled at different positions, their reports must not
+    # take turns, because that would look like progress.
+    if report.position < known.checkpoint and not report.may_go_back:
+        return False
+    return (report.position, report.selector) != (known.checkpoint, known.definition.selector)
+
+
+def _report(
+    state: Clocked, known: SubscriptionState | None, report: ReportProjection, clock_us: int
+) -> Outcome:
+    definition = Definition("projection", report.selector, "beginning")
+    if known is not None and not known.is_projection:
+        raise AlreadyExists(
+            f"subscription {report.name!r} is not that of a projection: delete it, or rename the projection",
+            subscription=report.name,
+        )
+    if known is not None and not is_news(known, report):
+        return None, SubscriptionResult(known)
+    checkpoint = min(report.position, state.position)
+    # Like a reset, every report begins a generation. So a removal that is under way looks at the subscription again.
+    generation = _new_generation(state, clock_us)
+    options, created_us = (known.options, known.created_us) if known else (SubscriptionOptions(), generation)
+    made = SubscriptionState(report.name, generation, definition, options, checkpoint, created_us, generation)
+    return SubscriptionChanged(made), SubscriptionResult(made, created=known is None)
 
 
 def _settle(state: Clocked, known: SubscriptionState, command: Settle) -> Outcome:

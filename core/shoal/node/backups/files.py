@@ -49,6 +49,11 @@ def origins_of(node: BackedUpNode) -> dict[str, int]:
     return {} if node.engine.is_new else origins_in(meta) | ended
 
 
+def histories_of(node: BackedUpNode) -> Callable[[int], str]:
+    """Return a function that gives the present history id of the store that an entry created, or for 0 of the log."""
+    return partial(history_id, node.consensus.configuration, node.engine.identity.cluster_id)
+
+
 class Backups:
     """Makes backups of one node, one at a time. `is_own` says that they are for the node's own `backup_dir`."""
 
@@ -111,7 +116,8 @@ class Backups:
         # Known damage to events or snapshots rules out a full backup. An increment may not need the damaged part.
         if before is None and any(each.positions or each.snapshot for each in node.engine.damage):
             raise self._refusal()
-        head = self._head(before)
+        history_of = histories_of(node)
+        head = self._head(before, history_of(0))
         cursor = None if before is None else encode_cursor(before.stores)
         # Start the export through `hold`, which first commits pending writes to SQLite so that the exporter sees them.
         # `hold` runs `begin` on the writer thread, so no store can be dropped at the same time.
@@ -127,7 +133,8 @@ class Backups:
         opened.callback(rest.close)
         async for part in _next_parts(worker, rest):
             yield part
-        yield writer.foot(Foot(exporter.index, exporter.cursor, exporter.members))
+        histories = {each.created_index: history_of(each.created_index) for each in exporter.cursor}
+        yield writer.foot(Foot(exporter.index, exporter.cursor, exporter.members, histories))
 
     async def _paced(self, parts: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
         """Yield the parts. While appends are in progress, throttle the backup to a duty cycle of 50%."""
@@ -142,13 +149,12 @@ class Backups:
             began = loop.time()
             entries = counters.entries
 
-    def _head(self, before: Since | None) -> BackupHead:
+    def _head(self, before: Since | None, history: str) -> BackupHead:
         """Return the header of a new backup file. For an incremental backup, `before` identifies the previous backup.
 
         Raises InvalidRequest if the previous backup is from another cluster, or was made before a restore.
         """
         node = self._node
-        history = history_id(node.consensus.configuration, node.info()["cluster_id"], 0)
         made_us = node.dependencies.clock.epoch_ms() * 1_000
         if before is None:
             return BackupHead(shoal.__version__, made_us, history, origins=origins_of(node))

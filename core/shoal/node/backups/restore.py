@@ -26,7 +26,7 @@ from shoal.observe.incidents import BackupsDamaged
 from shoal.raft.log import HardState, Kind
 from shoal.raft.retired import MARK_BYTES
 from shoal.raft.state import Own
-from shoal.storage.backups.round_file import decode_round
+from shoal.storage.backups.round_file import decode_round, histories_in
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import Files
 from shoal.storage.disk.free_space import is_disk_full
@@ -45,6 +45,7 @@ from shoal.storage.journal.segment import Identity, Record
 from shoal.storage.journal.segment_files import DISK_FULL
 from shoal.storage.recovery import Lock, new_identity
 from shoal.storage.tables.database import with_origins
+from shoal.storage.tables.descent import with_descent
 from shoal.storage.tables.schema import RESTORED_FROM
 from shoal.storage.transfer.backup_file import BackupFile, require_chain
 from shoal.storage.transfer.chunk_format import ChunkReader, Manifest, TransferState
@@ -161,13 +162,16 @@ def import_backups(
                 progress(len(chunk))
         state = importer.seal()
     with changing(layout, identity, dependencies) as engine:
-        engine.replay(_records(rounds, progress), state.configuration.feature_level)
+        histories = dict(backups[-1].foot.histories)
+        engine.replay(_records(rounds, histories, progress), state.configuration.feature_level)
         engine.catalog.begin()
         head = backups[-1].head
         # An origin is a history from which the data descends, with the last entry that it has of that history. The
         # backup's own history now becomes one too.
         origins = with_origins(engine.catalog.meta, head.origins | {head.history: engine.applied_index})
         engine.catalog.put_meta(**origins, **{RESTORED_FROM: head.history})
+        positions = {key: engine.stores[key[0]].state.position for key in engine.created.items()}
+        engine.catalog.put_meta(**with_descent(engine.catalog.meta, positions, histories))
         # A copy may run beside the original. With the same MQTT client id, it would take over the original's session at
         # the broker, and with it the messages.
         for store in () if is_replacement else engine.stores.values():
@@ -201,10 +205,14 @@ def changing(layout: DataLayout, identity: Identity, dependencies: Dependencies)
         raise
 
 
-def _records(rounds: Sequence[Path], progress: Callable[[int], None]) -> Iterator[Record]:
+def _records(
+    rounds: Sequence[Path], histories: dict[int, str], progress: Callable[[int], None]
+) -> Iterator[Record]:
+    """Yield the entries of the rounds, and add the history ids of the stores that they create to `histories`."""
     for path in rounds:
         content = path.read_bytes()
         yield from decode_round(content, str(path)).records
+        histories.update(histories_in(content))
         progress(len(content))
 
 

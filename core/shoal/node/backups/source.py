@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -28,11 +28,10 @@ from msgspec.structs import replace
 
 from shoal.errors import Unavailable
 from shoal.model.backup_rounds import UNKNOWN_FOLDER, Changes, Cursor, FolderFacts, ForkNotice
-from shoal.node.backups.files import Backups, origins_of
+from shoal.node.backups.files import Backups, histories_of, origins_of
 from shoal.node.backups.forked import ForkedBackups
 from shoal.node.backups.ports import BackedUpNode
 from shoal.raft.entry_ids import TERM_IDS
-from shoal.raft.history import history_id
 from shoal.storage.disk.workers import run_job
 from shoal.storage.journal.journal import Journal
 from shoal.storage.journal.segment import SegmentError
@@ -115,7 +114,7 @@ class NodeSource:
                     await asyncio.sleep(NEW_HISTORY_S / 100)
 
     def _history(self) -> str:
-        return history_id(self._node.consensus.configuration, self._journal.identity.cluster_id, 0)
+        return histories_of(self._node)(0)
 
     def _require_stores(self) -> None:
         self._node.replica.require_stores()
@@ -152,16 +151,18 @@ class NodeSource:
         if cursor.history == self._history():
             # The journal need no longer keep these entries for the backups.
             self._journal.backed_up_index = cursor.index
-        return await run_job(node.helper, partial(self._read, cursor, decider.applied_index))
+        return await run_job(
+            node.helper, partial(self._read, cursor, decider.applied_index, histories_of(node))
+        )
 
-    def _read(self, cursor: Cursor, applied: int) -> Changes:
+    def _read(self, cursor: Cursor, applied: int, history_of: Callable[[int], str]) -> Changes:
         # Imported late, because LZ4 takes memory that most single nodes can save.
         from shoal.storage.backups.changes import changes_after
 
         # On JetStream the journal is written late, so it must first catch up with the applied entries.
         self._node.engine.write_ahead()
         try:
-            return changes_after(cursor, self._journal, self._tail, applied)
+            return changes_after(cursor, self._journal, self._tail, applied, history_of)
         except FileNotFoundError:
             return Changes("gone")
         except (SegmentError, OSError) as error:

@@ -14,7 +14,7 @@ from shoal.storage.backups.selection import Folder
 from shoal.storage.transfer.backup_file import members_in_foot
 from shoal.storage.transfer.pieces import joined_size, open_joined
 
-_END_BYTES: Final = 16 * 1024
+_END_BYTES: Final = 32 * 1024
 
 
 def facts_of(line: Line, last: Point) -> FolderFacts:

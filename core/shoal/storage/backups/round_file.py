@@ -3,6 +3,8 @@
     "SHOALRND", history           8 bytes, 16 hexadecimal digits
     "SBLK", length, sum, block    4 bytes, u32, 8 bytes of the block's SHA-256, LZ4 of a msgpack list of entries
     ...
+    "SHISTORY", index, history    8 bytes, u64, 16 hexadecimal digits: the history id of a store that an entry created
+    ...
     "SMEMBERS", number            8 bytes, u32: how many members the cluster had after the last entry
     digest                        32 bytes: SHA-256 of everything before
 
@@ -12,7 +14,7 @@ An entry is `[kind, index, term, payload]`. Each block can be found and checked 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from hashlib import sha256
 from typing import Final, NamedTuple
@@ -34,6 +36,9 @@ _BLOCK_BYTES: Final = 64 * 1024
 # skips it when reading, as it skips anything that is not an intact block.
 _MEMBERS_MAGIC: Final = b"SMEMBERS"
 _MEMBERS: Final = struct.Struct("<8sI")
+# Releases up to 0.9 skip these in the same way.
+_HISTORY_MAGIC: Final = b"SHISTORY"
+_HISTORY: Final = struct.Struct("<8sQ16s")
 
 Entry = tuple[Kind, int, int, bytes]
 
@@ -45,8 +50,10 @@ class Round(NamedTuple):
     records: list[Record]
 
 
-def encode_round(history: str, entries: Iterable[Entry], members: int = 0) -> bytes:
-    """Return the file that holds `entries`."""
+def encode_round(
+    history: str, entries: Iterable[Entry], members: int = 0, histories: Mapping[int, str] | None = None
+) -> bytes:
+    """Return the file that holds `entries`. `histories` is what `histories_in` returns."""
     blocks: list[list[Entry]] = []
     size = _BLOCK_BYTES
     for entry in entries:
@@ -60,6 +67,9 @@ def encode_round(history: str, entries: Iterable[Entry], members: int = 0) -> by
         packed = lz4.block.compress(msgspec.msgpack.encode(block))
         # Packing cuts the digest to its first 8 bytes.
         parts += _BLOCK.pack(_BLOCK_MAGIC, len(packed), sha256(packed).digest()), packed
+    parts += (
+        _HISTORY.pack(_HISTORY_MAGIC, index, each.encode()) for index, each in (histories or {}).items()
+    )
     content = b"".join((*parts, _MEMBERS.pack(_MEMBERS_MAGIC, members)))
     return content + sha256(content).digest()
 
@@ -77,6 +87,19 @@ def members_in(content: bytes) -> int:
     """Return the number of members that an intact round states, or 0 for a round of an earlier release."""
     magic, members = _MEMBERS.unpack_from(content, -DIGEST_BYTES - _MEMBERS.size)
     return int(members) if magic == _MEMBERS_MAGIC else 0
+
+
+def histories_in(content: bytes) -> dict[int, str]:
+    """Map each entry of an intact round that created a store to that store's history id."""
+    at = _HEAD_BYTES
+    while content.startswith(_BLOCK_MAGIC, at):
+        at += _BLOCK.size + _BLOCK.unpack_from(content, at)[1]
+    histories = {}
+    while content.startswith(_HISTORY_MAGIC, at):
+        _, index, history = _HISTORY.unpack_from(content, at)
+        histories[index] = history.decode("ascii", "replace")
+        at += _HISTORY.size
+    return histories
 
 
 def readable_records(content: bytes) -> Iterator[Record]:

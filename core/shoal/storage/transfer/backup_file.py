@@ -73,11 +73,13 @@ class Foot(msgspec.Struct, frozen=True, array_like=True):
 
     `index` is the last log entry that the backup includes. `stores` says where the next incremental backup starts in
     each store. `members` is the size of the Raft group at `index`, or 0 from an earlier release and from JetStream.
+    `histories` maps the log entry that created a store to that store's history id. Release 0.9 does not write it.
     """
 
     index: int
     stores: tuple[StoreAt, ...]
     members: int = 0
+    histories: dict[int, str] = {}
 
 
 class Since(msgspec.Struct, frozen=True, array_like=True):

@@ -19,6 +19,7 @@ from shoal.store.api.subscriptions import Subscriptions
 from shoal.store.common.beginnings import FirstEvent, RemovedPage, Start
 from shoal.store.common.causation_api import Causation
 from shoal.store.common.imports import Batch, Placed
+from shoal.store.common.projection_reports import ProjectionReport
 from shoal.types import (
     AggregateResult,
     Appended,
@@ -119,10 +120,12 @@ class Store(Protocol):
 
         Any number of tasks, threads and processes may call this and `follow` at once. Each event counts once and in
         order, and an append becomes visible as a whole. A higher revision rebuilds the tables, but only if the store
-        still has all the events in them. `discard_tables` rebuilds them even if it has not, or if it was restored.
+        still has all the events in them. After a restore, the tables continue if the backup has their position.
+        `discard_tables` rebuilds them in any case. This call writes nothing to the store.
 
         Raises the errors of the node, the database and `apply`, and also OtherRevision, OtherHistory, BeginningRemoved
         and EventsLost. After `timeout_ms`, no further batch begins, and Timeout is raised. Applied batches are kept.
+        A wait for a lock ends then too, with the database's error.
         """
         from shoal.store.api.projections.catch_up import CatchUp  # a node runs no projection
         from shoal.store.api.projections.runner import Runner
@@ -132,8 +135,11 @@ class Store(Protocol):
     async def follow(self, projection: Projection[Any]) -> None:
         """Keep the tables up to date until this is cancelled, or until a blocking store is closed.
 
-        Raises OtherHistory, BeginningRemoved and EventsLost, and ShuttingDown if an async store is closed. Any other
-        failure is retried, and the logger `shoal.projections` reports it at once and then every minute.
+        Raises OtherHistory, BeginningRemoved, EventsLost and ConfigError, and ShuttingDown if an async store is closed.
+        Any other failure is retried, and the logger `shoal.projections` reports it at once and then every minute.
+
+        The position goes to the subscription `$projection:NAME`, by which the node reports a stall. That needs feature
+        level 9, and a token that may append to all streams.
         """
         from shoal.store.api.projections.following import follow
         from shoal.store.api.projections.runner import Runner
@@ -142,6 +148,9 @@ class Store(Protocol):
 
     def _is_closed(self) -> bool:
         return False
+
+    async def _report_projection(self, name: str, report: ProjectionReport, history: str) -> None:
+        """Tell the node how far a projection has come in `history`. Raises InvalidRequest below feature level 9."""
 
     async def _starts(self, firsts: Sequence[FirstEvent], consistency: Consistency | None) -> list[Start]:
         """Tell an export where up to `MOST_STREAMS` streams begin. The answer may end after any stream."""

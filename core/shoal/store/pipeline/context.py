@@ -100,6 +100,7 @@ class StoreContext:
         failures: Failures | None = None,
         clock_state: Callable[[], ClockState] = ClockState,
         damage: Callable[[], Sequence[str]] = tuple,
+        shared_through: Callable[[str], int | None] = lambda _history: None,
     ) -> None:
         self.name = name
         self.sequencer = sequencer
@@ -115,6 +116,8 @@ class StoreContext:
         """A function that returns each subscription's number of parked events in the database."""
         self.history = history
         """Returns the current value of `Store.history`, an id that changes whenever the store may have lost events."""
+        self._shared_through = shared_through
+        """Returns the last position that restores have taken over from a former history, if that is known."""
         self.archives = archives
         self.clock_state = clock_state
         """Returns the node's clock reading, and how reliable that reading is."""
@@ -297,7 +300,7 @@ class StoreContext:
         await self.read_barrier("linearizable")
         self._require_open()
         if history != self.history():
-            raise OtherHistory(history, self.history())
+            raise OtherHistory(history, self.history(), shared_through=self._shared_through(history))
 
     async def require_reached(self, position: int, pointer: str) -> None:
         """Raise InvalidRequest if `position` is past the end of the store. Errors of `read_barrier` propagate."""

@@ -68,7 +68,7 @@ async def backlogs(context: StoreContext, stream_id: str, first: int, end: int) 
     removed: Removed | None = None
     for each in list(context.memory.subscriptions.values()):
         selector = compile_selector(each.definition)
-        if not selects_stream(selector, stream_id):
+        if not (each.protects_events and selects_stream(selector, stream_id)):
             continue
         after = before_replays(context, each.name, each.checkpoint, stream_id)
         after, version = await context.read_applied(_first_due, context.queries, each.name, stream_id, after)
@@ -112,7 +112,7 @@ async def _expired_end(context: StoreContext, state: SubscriptionState, stream_i
 def may_hold(context: StoreContext) -> Callable[[str], bool]:
     """Return a test of whether any subscription may have a backlog in a stream, which reads nothing."""
     position = context.memory.state.position
-    known = context.memory.subscriptions.values()
+    known = (each for each in context.memory.subscriptions.values() if each.protects_events)
     behind = (each for each in known if each.checkpoint < position or each.name in context.parked())
     selectors = [compile_selector(each.definition) for each in behind]
     return lambda stream_id: any(selects_stream(each, stream_id) for each in selectors)

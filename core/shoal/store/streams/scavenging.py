@@ -233,7 +233,8 @@ class Removal:
         """Whether a policy or a subscription may protect events that it did not protect when the range was narrowed."""
         memory = self._context.memory
         # A subscription's generation is the time of its creation or latest reset.
-        newer = (each for each in memory.subscriptions.values() if each.generation > self._narrowed_us)
+        protecting = (each for each in memory.subscriptions.values() if each.protects_events)
+        newer = (each for each in protecting if each.generation > self._narrowed_us)
         return memory.state.policies != self._policies or any(
             selects_stream(compile_selector(each.definition), self.stream_id) for each in newer
         )

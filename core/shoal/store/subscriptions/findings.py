@@ -143,22 +143,33 @@ async def find_stall(context: StoreContext, name: str, dispatcher: Dispatcher, l
     return [Finding("subscription-stalled", "warning", what, remedy, name).in_store(context.name)]
 
 
-async def _has_overdue(context: StoreContext, dispatcher: Dispatcher, lag: Lag) -> bool:
-    """Return whether events have been due for at least `STALLED_MS`."""
-    delivery = dispatcher.delivery
+async def next_event_is_overdue(
+    context: StoreContext, lag: Lag, is_due: Callable[[], bool] = lambda: True
+) -> bool:
+    """Return whether the next unsettled event is older than `STALLED_MS`. `is_due` is asked once it is found."""
     with suppress(TimeoutError, ShoalError):
         async with asyncio.timeout(READING_SECONDS):
             await lag.count(STALL_SEARCHES, STALL_SEARCHES * PAYLOAD_ROWS)
-            # A due event may still be only in the database. That is so if the next unsettled event is known to be at
-            # `settled_through + 1`, the dispatcher has not read that far (`scanned`), and nothing is in flight.
-            if lag.knows_next and lag.settled_through >= delivery.scanned and not delivery.in_flight:
-                # No consumer has asked for this event, so only its age tells how long it has been due.
+            if lag.knows_next and is_due():
                 rows, _ = await context.read_applied(
                     context.queries.events_at, [lag.settled_through + 1], PAYLOAD_BYTES
                 )
                 before_us = context.clock_state().reading.epoch_us - STALLED_MS * 1_000
-                if rows and rows[0][CLOCK_US] <= before_us:
-                    return True
+                return bool(rows) and rows[0][CLOCK_US] <= before_us
+    return False
+
+
+async def _has_overdue(context: StoreContext, dispatcher: Dispatcher, lag: Lag) -> bool:
+    """Return whether events have been due for at least `STALLED_MS`."""
+    delivery = dispatcher.delivery
+
+    # A due event may still be only in the database. That is so if the dispatcher has not read as far as the next
+    # unsettled event (`scanned`), and nothing is in flight. Only its age then tells how long it has been due.
+    def is_unread() -> bool:
+        return lag.settled_through >= delivery.scanned and not delivery.in_flight
+
+    if await next_event_is_overdue(context, lag, is_unread):
+        return True
     # Otherwise, look at the events that the dispatcher has loaded into its `window`. One at or before `settled_through`
     # has been deleted since, and does not count unless it is the replay of a parked event. `nothing_due_ms` is the last
     # time at which no event was due.

@@ -30,6 +30,7 @@ from shoal.store.reads.retention_holds import before_replays, is_stalled
 from shoal.store.subscriptions.dispatcher import Dispatcher
 from shoal.store.subscriptions.findings import MaySee, RecentLosses, Retries, find_parked, find_stall
 from shoal.store.subscriptions.lag import Lag
+from shoal.store.subscriptions.projection_progress import ProjectionProgress
 from shoal.store.subscriptions.requests import require_same, state_of
 from shoal.types import SubscriptionStats
 
@@ -59,6 +60,7 @@ class Progress:
         """The deliveries of dispatchers that were discarded for being idle, so that this resets no counter."""
         self._lags: dict[str, Lag] = {}
         """The cached counts of unprocessed events. Use `lag_of`, which brings one up to date."""
+        self.projections = ProjectionProgress(context, self.lag_of)
         self._retries = Retries(context)
         self._recent_losses = RecentLosses(context)
 
@@ -71,6 +73,7 @@ class Progress:
     def changed(self, change: SubscriptionChange) -> None:
         """Follow a decided change of a subscription."""
         self._retries.changed(change)
+        self.projections.changed(change)
         if isinstance(change, SubscriptionDeleted):
             self._counts.pop(change.name, None)
             self._lags.pop(change.name, None)
@@ -101,6 +104,7 @@ class Progress:
         delivery = self.delivery_of(name)
         holds_after = min([lag.settled_through, *(each.position - 1 for each in replays)])
         holds_after = before_replays(context, name, holds_after, None)
+        holds = state.protects_events and holds_after < head and not is_stalled(context, state)
         stats = SubscriptionStats(
             name=name,
             checkpoint=state.checkpoint,
@@ -112,7 +116,7 @@ class Progress:
             delivered=delivered,
             redeliveries=redeliveries,
             consumers=[] if delivery is None else delivery.consumers.names,
-            holds_after=None if holds_after >= head or is_stalled(context, state) else holds_after,
+            holds_after=holds_after if holds else None,
             uncounted=lag.uncounted,
         )
         if (state.checkpoint, len(state.settled)) == progress_before:
@@ -157,9 +161,12 @@ class Progress:
         """Report the problems of the subscriptions and outputs that pass `may_see`."""
         found = await find_parked(self._context, may_see) + await self._recent_losses.findings(may_see)
         stalls = [
-            find_stall(self._context, name, self._dispatchers[name], self.lag_of(state))
+            self.projections.find_stall(state)
+            if state.is_projection
+            else find_stall(self._context, name, self._dispatchers[name], self.lag_of(state))
             for name, state in self._context.memory.subscriptions.items()
-            if name in self._dispatchers and may_see(state.definition.type, state.subscription.selector)
+            if (state.is_projection or name in self._dispatchers)
+            and may_see(state.definition.type, state.subscription.selector)
         ]
         found += chain(*await asyncio.gather(*stalls))
         return [*found, *self._retries.findings(may_see, lambda state: self.lag_of(state).settled_through)]

@@ -14,6 +14,7 @@ from shoal.store.api import SubscriptionCheck as Check
 from shoal.store.common.checks import check_each, check_range
 from shoal.store.pipeline.context import StoreContext
 
+COMMAND_BYTES = 256
 MAX_DELAY_MS = 86_400_000
 REASON_BYTES = 1_000
 MAX_LEASES = 10_000
@@ -60,6 +61,15 @@ def require_same(context: StoreContext, name: str, created_us: int) -> Subscript
     return state
 
 
+def require_room(context: StoreContext) -> None:
+    """Raise InvalidRequest if the store may have no further subscription."""
+    if (count := len(context.memory.subscriptions)) >= context.limits.subscriptions:
+        raise InvalidRequest(
+            f"the store has {count} subscriptions, and the limit is {context.limits.subscriptions}; delete some first",
+            pointer="/name",
+        )
+
+
 def as_stored(context: StoreContext, name: str, definition: Definition) -> Definition:
     """Return the subscription's definition as it will be stored.
 
@@ -92,6 +102,17 @@ def refuse_output(state: SubscriptionState) -> SubscriptionState:
         output = output_name(state)
         raise InvalidRequest(
             f"this subscription holds the progress of the output {output!r}: use `shoal output` to change it",
+            pointer="name",
+        )
+    return state
+
+
+def refuse_projection(state: SubscriptionState) -> SubscriptionState:
+    """Return `state`. Raises InvalidRequest if the subscription mirrors a projection."""
+    if state.is_projection:
+        raise InvalidRequest(
+            "this subscription shows how far a projection has come, so only `follow` sets its selector and position. "
+            "To rebuild the tables, raise the projection's revision",
             pointer="name",
         )
     return state

@@ -61,7 +61,13 @@ from shoal.store.subscriptions.findings import warn_of_passed_events
 from shoal.store.subscriptions.lease_extensions import LeaseExtensions
 from shoal.store.subscriptions.output_progress import OutputProgress
 from shoal.store.subscriptions.progress import Progress
-from shoal.store.subscriptions.requests import await_state, require_current, require_same, state_of
+from shoal.store.subscriptions.requests import (
+    COMMAND_BYTES,
+    await_state,
+    require_current,
+    require_same,
+    state_of,
+)
 from shoal.store.subscriptions.waits import Waits
 from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.types import (
@@ -78,7 +84,6 @@ from shoal.types import (
 if TYPE_CHECKING:
     from shoal.store.consumer.consumer import PullingConsumer
 
-COMMAND_BYTES = 256
 MAX_WAIT_MS = 600_000
 CONSUMER_BYTES = 128
 IDLE_DISPATCHERS = 16
@@ -183,13 +188,9 @@ class LocalSubscriptions(Subscriptions):
         given_names = [*sorted(given), *(["start_from"] if fields.get("start_from") is not None else [])]
         subscriptions = context.memory.subscriptions
         if name in subscriptions:
-            requests.refuse_output(subscriptions[name])
-        elif len(subscriptions) >= context.limits.subscriptions:
-            raise InvalidRequest(
-                f"the store has {len(subscriptions)} subscriptions, and the limit is {context.limits.subscriptions}; "
-                "delete some first",
-                pointer="/name",
-            )
+            requests.refuse_projection(requests.refuse_output(subscriptions[name]))
+        else:
+            requests.require_room(context)
         size = COMMAND_BYTES + len(definition.selector)
         command = CreateSubscription(context.name, name, definition, options, given_names)
         result = await self._submit(command, size)
@@ -222,6 +223,7 @@ class LocalSubscriptions(Subscriptions):
         arguments = context.name, name, options, list(given), state.created_us
         wanted = state.definition
         if "selector" in fields:
+            requests.refuse_projection(state)
             wanted = requests.as_stored(
                 context, name, make_definition(wanted.type, fields["selector"], None, context.limits)
             )
@@ -283,7 +285,9 @@ class LocalSubscriptions(Subscriptions):
                 raise InvalidRequest("`to` must be beginning, end or a position", pointer="/to")
             check_range("to", to, 0, MAX_VERSION)
         context = self._context
-        state = requests.refuse_output(await require_current(context, name, check))
+        state = requests.refuse_projection(
+            requests.refuse_output(await require_current(context, name, check))
+        )
         removed = to in ("beginning", 0) and await context.read_applied(
             context.queries.has_cut, state.definition
         )
@@ -294,7 +298,7 @@ class LocalSubscriptions(Subscriptions):
         """Return the subscription for `key`, which is (name,) or (type, name). A type of None matches any type."""
         requests.check_key(key)
         state = state_of(self._context, key[-1])
-        if len(key) == 2 and key[0] not in (None, state.definition.type):
+        if len(key) == 2 and key[0] not in (None, state.subscription.type):
             raise subscription_not_found(key[-1])
         return state
 
@@ -475,6 +479,7 @@ class LocalSubscriptions(Subscriptions):
         self._waits.waiters.wake_all()
         if leading:
             self._resumed = set(self._context.memory.subscriptions)
+            self.progress.projections.restart()
             # The outputs of a former leader may have sent events up to this position, but no later ones.
             self.outputs.inherited = self._context.memory.state.position
 
@@ -484,7 +489,7 @@ class LocalSubscriptions(Subscriptions):
         state = await await_state(self._context, name)
         # A client may skip the parked events of an output, but must not take or acknowledge its other events.
         if delivering:
-            requests.refuse_output(state)
+            requests.refuse_projection(requests.refuse_output(state))
         dispatcher = self._dispatchers.get(name)
         if dispatcher is not None:
             return dispatcher
@@ -535,7 +540,7 @@ class LocalSubscriptions(Subscriptions):
         if position is not None:
             check_range("position", position, 1, MAX_VERSION)
         state = await require_current(self._context, name, check)
-        delivers = self._context.leadership.serves and state.owner is Owner.CLIENT
+        delivers = self._context.leadership.serves and state.owner is Owner.CLIENT and not state.is_projection
         table = (await self._dispatcher(name)).parked if delivers else None
         return await parked.replay(self._context, state, table, position, limit)
 

@@ -57,7 +57,8 @@ async def test_the_released_format_of_a_checkpoint_is_continued():
             reset(database)
             database.execute(f"CREATE TABLE shoal_projections ({columns}, of_a_later_release)")
             database.execute(
-                "INSERT INTO shoal_projections VALUES ('ledger', 1, ?, 'memory', 2, 0, 2, 0, 0)", (selection,)
+                "INSERT INTO shoal_projections VALUES ('ledger', 1, ?, ?, 2, 0, 2, 0, 0)",
+                (selection, store.history),
             )
 
     await asyncio.to_thread(write)

@@ -1,1 +1,1 @@
-"""`Store.project` and `Store.follow`. They use only the public calls, so they work on every kind of store."""
+"""`Store.project` and `Store.follow`. They use only the calls in `port`, so they work on every kind of store."""

@@ -3,23 +3,27 @@
 from __future__ import annotations
 
 import logging
-import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager
 from dataclasses import KW_ONLY, dataclass
 from inspect import iscoroutinefunction
 from typing import Any, Final, Generic, TypeVar
 
+from shoal.base.text import plain_text
 from shoal.errors import ConfigError
 from shoal.model.reads.query import check_filter
 from shoal.store.common.checks import UNLIMITED
+from shoal.store.common.projection_reports import NAME_RULE, PROJECTION_NAME
 from shoal.types import MAX_VERSION, Event, EventFilter
 
 D = TypeVar("D")
 
 TIMEOUT_MS: Final = 30_000
 NOT_ASYNC: Final = "give a function without `async`. An async store calls it in a thread"
-_NAME: Final = re.compile(r"[\w.-]{1,128}", re.ASCII)
+BLOCKING_DRIVER: Final = (
+    "a projection cannot use an async database session. Give it a blocking one, such as `Session.begin` of a second "
+    "SQLAlchemy engine from `create_engine`. An async store calls it in a thread"
+)
 
 log: Final = logging.getLogger("shoal.projections")
 
@@ -38,7 +42,11 @@ class Projection(Generic[D]):
     - `with transaction() as database` commits at its end, or rolls back after an exception.
     - `reset(database)` leaves empty tables, whether or not they exist. `apply(database, event)` changes them. Both
       block, must not commit, and should have no other effects, because a transaction may be repeated.
-    - A higher `revision` rebuilds the tables.
+    - A higher `revision` rebuilds the tables, provided that the store still has every event in them.
+    - `may_forget` has one or more patterns, such as `"customer-*"`, of streams that a rebuild may lose. It counts from
+      the tables' first build with it, so a change needs a higher revision.
+    - `replaces` names a projection in the same database whose place these tables take. Their first build is refused
+      if a rebuild of that projection would be.
     - With `allow_removed`, events that retention has removed or damage has destroyed are left out.
     - `execute(database, sql)` runs a statement about the checkpoint, and returns its cursor. By default, it calls
       `database.execute(sql)`.
@@ -55,12 +63,18 @@ class Projection(Generic[D]):
     revision: int = 1
     allow_removed: bool = False
     execute: Callable[[D, str], Any] = _execute
+    may_forget: str | Collection[str] = ()
+    replaces: str | None = None
 
     def __post_init__(self) -> None:
-        if type(self.name) is not str or not _NAME.fullmatch(self.name):
+        _check_name("name", self.name)
+        if self.replaces is not None:
+            _check_name("replaces", self.replaces)
+        if self.replaces == self.name:
             raise ConfigError(
-                "name", f"use 1 to 128 letters, digits, `_`, `.` and `-`, not {self.name!r:.80}"
+                "replaces", "give the new tables another name, or raise `revision` to rebuild these"
             )
+        object.__setattr__(self, "may_forget", _patterns(self.may_forget))
         if type(self.revision) is not int or not 1 <= self.revision <= MAX_VERSION:
             raise ConfigError("revision", f"give a whole number from 1 on, not {self.revision!r:.80}")
         if type(self.allow_removed) is not bool:
@@ -77,4 +91,24 @@ class Projection(Generic[D]):
             raise ConfigError("transaction", 'give a function that opens one, such as sqlite("orders.db")')
         for name in ("transaction", "reset", "apply", "execute"):
             if not callable(function := getattr(self, name)) or iscoroutinefunction(function):
-                raise ConfigError(name, NOT_ASYNC)
+                raise ConfigError(name, BLOCKING_DRIVER if name in {"transaction", "execute"} else NOT_ASYNC)
+
+
+def require_projection(projection: object) -> None:
+    """Raise TypeError for anything but a `Projection`."""
+    if not isinstance(projection, Projection):
+        raise TypeError(f"give a shoal.projections.Projection, not {projection!r:.80}")
+
+
+def _check_name(argument: str, name: object) -> None:
+    if type(name) is not str or not PROJECTION_NAME.fullmatch(name):
+        raise ConfigError(argument, f"{NAME_RULE}, not {name!r:.80}")
+
+
+def _patterns(given: object) -> tuple[str, ...]:
+    patterns = [given] if isinstance(given, str) else given
+    if not isinstance(patterns, list | tuple | set | frozenset) or not all(
+        isinstance(each, str) and each for each in patterns
+    ):
+        raise ConfigError("may_forget", f'give one or more patterns, such as "customer-*", not {given!r:.80}')
+    return tuple(sorted({*map(plain_text, patterns)}))

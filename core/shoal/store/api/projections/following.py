@@ -5,13 +5,23 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from shoal.base.backoff import backoff
 from shoal.base.text import escape_controls
-from shoal.errors import BeginningRemoved, EventsLost, OtherHistory, OtherProcess, ShuttingDown, Unavailable
+from shoal.errors import (
+    BeginningRemoved,
+    ConfigError,
+    EventsLost,
+    OtherHistory,
+    OtherProcess,
+    ShuttingDown,
+    Unavailable,
+)
 from shoal.store.api.projections.catch_up import CatchUp
-from shoal.store.api.projections.definition import Projection, log
+from shoal.store.api.projections.definition import Projection, log, require_projection
+from shoal.store.api.projections.reporter import Reporter
 from shoal.store.api.projections.runner import Runner
 from shoal.store.api.streams import Tail
 
@@ -26,13 +36,15 @@ _FAR_BEHIND: Final = 2_000
 
 async def follow(runner: Runner, projection: Projection[Any], is_closed: Callable[[], bool]) -> None:
     """Keep the tables up to date until the store is closed, or an error comes that only a person can resolve."""
+    require_projection(projection)
     failures = _Failures(runner, projection)
+    reporter = Reporter(runner, projection)
     while True:
-        # This refuses wrong arguments, which no retry would correct.
-        first = CatchUp(runner, projection, None)
         try:
-            await _follow_one_tail(runner, projection, first, failures)
-        except (OtherHistory, BeginningRemoved, EventsLost, OtherProcess) as error:
+            # This lets the node know the projection even if its database has never been reached.
+            await reporter.report()
+            await _follow_one_tail(runner, projection, reporter, failures)
+        except (OtherHistory, BeginningRemoved, EventsLost, OtherProcess, ConfigError) as error:
             # A task that nobody awaits would keep its error to itself.
             log.error("projection %r has stopped: %s", projection.name, escape_controls(str(error)))
             raise
@@ -44,8 +56,10 @@ async def follow(runner: Runner, projection: Projection[Any], is_closed: Callabl
 
 
 async def _follow_one_tail(
-    runner: Runner, projection: Projection[Any], first: CatchUp, failures: _Failures
+    runner: Runner, projection: Projection[Any], reporter: Reporter, failures: _Failures
 ) -> None:
+    catch_up = partial(CatchUp, runner, projection, None, reporter=reporter)
+    first = catch_up()
     woken_at = reached = await first.run()
 
     async def open_tail() -> Tail:
@@ -56,11 +70,11 @@ async def _follow_one_tail(
         while reached - woken_at < _FAR_BEHIND:
             failures.report_recovery()
             woken_at = await runner.send(_next_after(tail, reached))
-            reached = await CatchUp(runner, projection, None).run()
+            reached = await catch_up().run()
             failures.count = 0
     except OtherHistory:
-        # The tail's error has no advice, and another process may have rebuilt the tables by now.
-        await CatchUp(runner, projection, None).run()
+        # The tail's error has no advice, and the tables may be able to continue in the new history.
+        await catch_up().run()
     finally:
         await runner.send(tail.aclose())
 

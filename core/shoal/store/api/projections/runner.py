@@ -5,21 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 from shoal.base.clock import Clock, SystemClock
 from shoal.base.futures import uninterrupted
 from shoal.store.api.decisions.fold import Run
-from shoal.store.api.projections.tables import is_locked
-
-if TYPE_CHECKING:
-    from shoal.store.api.store import Store
+from shoal.store.api.projections.port import ProjectedStore
+from shoal.store.api.projections.waits import Waits
 
 T = TypeVar("T")
-
-LOCKED_MS: Final = 30_000
-"""For how long a locked database is tried again before that counts as a failure."""
-_LOCKED_PAUSE_S: Final = 0.05
 
 
 class Block(Protocol):
@@ -43,19 +37,18 @@ async def _in_a_thread(work: Callable[[], T]) -> T:
 class Runner:
     """A store, and where its calls and the database's run. `shoal.sync` keeps the latter on the caller's thread."""
 
-    store: Store
+    store: ProjectedStore
     send: Run = lambda call: call
     block: Block = _in_a_thread
     clock: Clock = field(default_factory=SystemClock)
 
-    async def transact(self, work: Callable[[], T], deadline_ms: int) -> T:
-        """Carry out a transaction, and repeat it while another connection has SQLite's lock."""
-        # A driver's own wait for the lock is short, and sees neither a signal nor a deadline.
-        deadline_ms = min(deadline_ms, self.clock.monotonic_ms() + LOCKED_MS)
+    async def transact(self, work: Callable[[], T], waits: Waits) -> T:
+        """Carry out transactions, and repeat them for as long as `waits` allows."""
+        waits.begin()
         while True:
             try:
                 return await self.block(work)
             except Exception as error:
-                if not is_locked(error) or self.clock.monotonic_ms() >= deadline_ms:
+                if (pause_s := waits.pause_after(error)) is None:
                     raise
-            await self.send(asyncio.sleep(_LOCKED_PAUSE_S))
+            await self.send(asyncio.sleep(pause_s))

@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
 from shoal.errors import BeginningRemoved, EventsLost, Forbidden, InvalidRequest, OtherHistory
 from shoal.model.lost import LOST_TYPE
 from shoal.model.reads.query import items_of
-from shoal.store.api.decisions.fold import Run
 from shoal.store.api.projections.checkpoint import Checkpoint
 from shoal.store.api.projections.definition import Projection, log
+from shoal.store.api.projections.runner import Runner
 from shoal.store.common.spans import Span, one_history
 from shoal.types import MAX_VERSION, Event, EventFilter, EventsPage, Query, QueryItem
-
-if TYPE_CHECKING:
-    from shoal.store.api.store import Store
 
 PAGE: Final = 1_000
 SEARCH_PAGE: Final = 5_000
@@ -41,9 +38,9 @@ class Batch(NamedTuple):
 class Source:
     """The store in one history. An empty `history` becomes that of the first response."""
 
-    def __init__(self, store: Store, send: Run, projection: Projection[Any], history: str) -> None:
-        self._store = store
-        self._send = send
+    def __init__(self, runner: Runner, projection: Projection[Any], history: str) -> None:
+        self._store = runner.store
+        self._send = runner.send
         self._projection = projection
         self._span = Span(history)
 
@@ -93,9 +90,7 @@ class Source:
         position = batch.next if last is None or batch.has_gap else last.position
         if last is None or last.position != position:
             last = await self._event_at(position)
-        if last is None or len(last.data_raw) + len(last.metadata_raw or b"") > REFETCHED_BYTES:
-            return position, 0
-        return position, last.epoch_us
+        return position, 0 if last is None else timestamp_of(last)
 
     async def require_same_past(self, saved: Checkpoint) -> None:
         """Raise OtherHistory if the store lacks the checkpoint's position, or has another event there."""
@@ -103,6 +98,11 @@ class Source:
         found = await self._event_at(saved.position) if saved.epoch_us else None
         if found is not None and found.epoch_us != saved.epoch_us:
             raise self._went_back(f"has another event at their position, {saved.position}")
+
+    def refusal(self, error: OtherHistory, reason: str) -> OtherHistory:
+        """Return `error` with the reason why the tables cannot continue in the store's present history."""
+        detail = self._stops(f"{reason}. {DISCARD}")
+        return OtherHistory(error.expected_history, error.actual_history, detail, error.shared_through)
 
     async def _event_at(self, position: int) -> Event | None:
         if not position:
@@ -162,9 +162,10 @@ class Source:
                 page = await self._send(read)
         except OtherHistory as error:
             reason = (
-                f"the store was restored, recovered or replaced, and may lack events of its tables. {DISCARD}"
+                "the store was restored, recovered or replaced, and may lack events of its tables. Tables can continue "
+                "only after a restore, and only if a later release than 0.9 has made the backup"
             )
-            raise OtherHistory(error.expected_history, error.actual_history, self._stops(reason)) from error
+            raise self.refusal(error, reason) from error
         except InvalidRequest as error:
             if "head" not in error.facts:
                 raise
@@ -182,6 +183,11 @@ class Source:
 
     def _stops(self, reason: str) -> str:
         return f"projection {self._projection.name!r} stays as it is, because {reason}"
+
+
+def timestamp_of(event: Event) -> int:
+    """Return the `epoch_us` for a checkpoint at this event."""
+    return 0 if len(event.data_raw) + len(event.metadata_raw or b"") > REFETCHED_BYTES else event.epoch_us
 
 
 def _before_last_append(events: list[Event]) -> int:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from shoal.base.portable.machine import around_fork
+from shoal.store.api.projections.waits import WAIT_MS
 
 if TYPE_CHECKING:
     import sqlite3
@@ -55,10 +56,13 @@ class _Database:
     def transaction(self) -> Iterator[sqlite3.Connection]:
         import sqlite3
 
-        if not (lock := self.lock).acquire(timeout=THREAD_WAIT_S):
-            raise sqlite3.OperationalError(
+        if not (lock := self.lock).acquire(timeout=_within_limit(THREAD_WAIT_S)):
+            error = sqlite3.OperationalError(
                 f"database is locked: another thread keeps a transaction of {self._path} open"
             )
+            error.sqlite_errorcode = sqlite3.SQLITE_BUSY
+            error.sqlite_errorname = "SQLITE_BUSY"
+            raise error
         try:
             if self._pid != os.getpid() and self.is_file:  # A fork from C, as in uWSGI, skips Python's hooks.
                 self._pid = os.getpid()
@@ -89,14 +93,21 @@ class _Database:
                 lock.release()
 
 
+def _within_limit(wait_s: float) -> float:
+    """Shorten a wait if a projection is opening the transaction, because it has its own deadline."""
+    limit_ms = WAIT_MS.get()
+    return wait_s if limit_ms is None else min(wait_s, limit_ms / 1_000)
+
+
 def _connect(path: str) -> sqlite3.Connection:
     import sqlite3
 
     try:
         with ExitStack() as on_failure:
-            connection = sqlite3.connect(path, timeout=PROCESS_WAIT_S, check_same_thread=False)
+            connection = sqlite3.connect(path, timeout=_within_limit(PROCESS_WAIT_S), check_same_thread=False)
             on_failure.callback(connection.close)
             _use_wal(connection)
+            connection.execute(f"PRAGMA busy_timeout = {PROCESS_WAIT_S * 1_000:.0f}").fetchall()
             # A transaction cannot change this, so the program could not.
             connection.execute("PRAGMA foreign_keys = ON")
             on_failure.pop_all()
@@ -114,7 +125,7 @@ def _connect(path: str) -> sqlite3.Connection:
 def _use_wal(connection: sqlite3.Connection) -> None:
     import sqlite3
 
-    deadline_s = time.monotonic() + PROCESS_WAIT_S
+    deadline_s = time.monotonic() + _within_limit(PROCESS_WAIT_S)
     while True:
         try:
             connection.execute("PRAGMA journal_mode = WAL").fetchall()

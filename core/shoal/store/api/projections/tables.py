@@ -2,16 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from inspect import iscoroutine
 from typing import Any, Final, NamedTuple
 
+from shoal.base.clock import Clock
 from shoal.errors import ConfigError
-from shoal.store.api.projections.checkpoint import CREATE_TABLE, Checkpoint, insert, select, update
-from shoal.store.api.projections.definition import NOT_ASYNC, Projection
+from shoal.store.api.projections.checkpoint import (
+    CREATE_TABLE,
+    Checkpoint,
+    Columns,
+    checkpoint_in,
+    insert,
+    select,
+    update,
+)
+from shoal.store.api.projections.definition import BLOCKING_DRIVER, NOT_ASYNC, Projection
+from shoal.store.api.projections.source import timestamp_of
+from shoal.store.api.projections.waits import WAIT_MS, Waits, causes, has_code, is_locked
 from shoal.types import Event
 
+BATCH_MS: Final = 5_000
+"""After this long, a batch ends with its current append, so that a slow `apply` shows progress and lets others in."""
 MUST_COMMIT: Final = "it must commit at the end of its block, as SQLAlchemy's `Session.begin` does"
 _FAILED_AT_END: Final = (
     "the batch up to position {} failed at its end. The cause may be one of its events, which an ORM or a deferred "
@@ -19,126 +33,155 @@ _FAILED_AT_END: Final = (
     "it. They must not hide an error of the database, roll back, or commit, as `executescript` and `with database:` do"
 )
 _UNDEFINED_TABLE: Final = "42P01"
-"""PostgreSQL's code for a missing table. Its message depends on the server's language."""
 
 
 class Change(NamedTuple):
-    """A batch for the tables. It counts only if the checkpoint still has the `expected` fields."""
+    """A batch that takes the tables from `start` to `end`, provided that the checkpoint has the `expected` columns."""
 
-    expected: dict[str, int | str]
+    expected: Columns
+    start: Checkpoint
     events: Sequence[Event]
-    reached: Checkpoint
+    end: Checkpoint
     reset: bool = False
 
 
-def load(projection: Projection[Any]) -> Checkpoint:
-    """Return the checkpoint, and first create it if it is missing."""
-    if (saved := _read(projection)) is not None:
+class Tables:
+    """A projection's database, during one call."""
+
+    def __init__(self, projection: Projection[Any], clock: Clock, deadline_ms: int) -> None:
+        self._projection = projection
+        self._clock = clock
+        self.waits = Waits(projection.name, clock, deadline_ms)
+
+    def load(self) -> Checkpoint:
+        """Return the checkpoint, and first create it if it is missing."""
+        name = self._projection.name
+        if (saved := self.read(name)) is not None:
+            return saved
+        with _unless_another_was_faster(self._has_table):
+            if not self._has_table():
+                self._run(CREATE_TABLE)
+        with _unless_another_was_faster(lambda: self.read(name) is not None):
+            if self._has_table():
+                self._run(insert(name))
+        if (saved := self.read(name)) is None:
+            raise ConfigError("transaction", MUST_COMMIT)
         return saved
-    with _unless_another_was_faster(lambda: _has_table(projection)):
-        if not _has_table(projection):
-            _run(projection, CREATE_TABLE)
-    with _unless_another_was_faster(lambda: _read(projection) is not None):
-        if _has_table(projection):
-            _run(projection, insert(projection.name))
-    if (saved := _read(projection)) is None:
-        raise ConfigError("transaction", MUST_COMMIT)
-    return saved
+
+    def read(self, name: str) -> Checkpoint | None:
+        """Return the checkpoint of any projection in this database, if it has one."""
+        return checkpoint_in(rows[0]) if (rows := self._rows(name)) else None
+
+    def commit(self, saved: Checkpoint, change: Change) -> Checkpoint | None:
+        """Try to make a change to the tables at `saved`. Returns the new checkpoint, or None if another came first."""
+        is_claimed = False
+        # With stricter isolation, the database refuses the claim of whoever came second.
+        with (
+            _unless_another_was_faster(lambda: not is_claimed and self.load() != saved),
+            ExitStack() as stack,
+        ):
+            database = self._open(stack)
+            if is_claimed := self._claim(database, change):
+                reached = self._apply(database, change)
+                with self._noting(_FAILED_AT_END.format(reached.position)):
+                    self._execute(database, "RELEASE SAVEPOINT shoal_applying")
+                    self._execute(database, update(self._projection.name, reached.columns(), {}))
+                    stack.close()
+                return reached
+        return None
+
+    def _open(self, stack: ExitStack) -> Any:
+        """Begin a transaction that ends with `stack`."""
+        token = WAIT_MS.set(self.waits.wait_ms)
+        try:
+            transaction = self._projection.transaction()
+            _require_done("transaction", transaction, BLOCKING_DRIVER)
+            if hasattr(transaction, "__aenter__") and not hasattr(transaction, "__enter__"):
+                raise ConfigError("transaction", BLOCKING_DRIVER)
+            return stack.enter_context(transaction)
+        finally:
+            WAIT_MS.reset(token)
+
+    def _execute(self, database: Any, sql: str) -> Any:
+        cursor = self._projection.execute(database, sql)
+        _require_done("transaction", cursor, BLOCKING_DRIVER)
+        return cursor
+
+    def _claim(self, database: Any, change: Change) -> bool:
+        """Lock the checkpoint's row if it is as expected. Whoever comes second waits, and finds that it has changed."""
+        # Outside a transaction, PostgreSQL refuses this, and SQLite begins one.
+        claim = update(self._projection.name, {"unfinished": 1}, change.expected)
+        with self.waits.limiting(partial(self._execute, database)):
+            with self._noting("the transaction did not begin. Its connection must not be in autocommit"):
+                self._execute(database, "SAVEPOINT shoal_batch")
+            rows = self._execute(database, claim).rowcount
+        if rows not in {0, 1}:
+            raise ConfigError(
+                "execute", f"it must return a cursor that counts rows, but its rowcount is {rows!r}"
+            )
+        return bool(rows)
+
+    def _apply(self, database: Any, change: Change) -> Checkpoint:
+        """Apply the events, or as many appends as `BATCH_MS` allows. Returns the checkpoint after them."""
+        projection = self._projection
+        # This savepoint is gone if the program's code ends the transaction. SQLite would commit at releasing the outer.
+        self._execute(database, "SAVEPOINT shoal_applying")
+        if change.reset:
+            with self._noting("`reset` failed"):
+                _require_done("reset", projection.reset(database))
+        now_ms = self._clock.monotonic_ms
+        until_ms = now_ms() + BATCH_MS
+        events = change.events
+        try:
+            for count, event in enumerate(events):
+                if count and event.epoch_us != (last := events[count - 1]).epoch_us and now_ms() >= until_ms:
+                    partly = change.start.counting(events[:count])
+                    return partly._replace(position=last.position, epoch_us=timestamp_of(last))
+                _require_done("apply", projection.apply(database, event))
+        except Exception as error:
+            place = f"{event.stream_id}@{event.version}"
+            error.add_note(
+                f"projection {projection.name!r}: `apply` failed for the event {event.event_type!r} {place!r}, at "
+                f"position {event.position}"
+            )
+            raise
+        return change.end
+
+    def _run(self, sql: str) -> None:
+        with ExitStack() as stack:
+            execute = partial(self._execute, self._open(stack))
+            with self.waits.limiting(execute):
+                execute(sql)
+
+    def _has_table(self) -> bool:
+        return self._rows(self._projection.name) is not None
+
+    def _rows(self, name: str) -> list[Any] | None:
+        """Return a projection's row in a list, or None if the table is missing."""
+        try:
+            with ExitStack() as stack:
+                execute = partial(self._execute, self._open(stack))
+                with self.waits.limiting(execute):
+                    return [*execute(select(name)).fetchall()]
+        except Exception as error:
+            in_sqlite = any("no such table: shoal_projections" in str(each) for each in causes(error))
+            if in_sqlite or has_code(error, _UNDEFINED_TABLE):
+                return None
+            raise
+
+    @contextmanager
+    def _noting(self, note: str) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            error.add_note(f"projection {self._projection.name!r}: {note}")
+            raise
 
 
-def commit(projection: Projection[Any], saved: Checkpoint, change: Change) -> tuple[bool, Checkpoint]:
-    """Try to make a change to the tables at `saved`. Returns whether that was done, and the checkpoint afterwards."""
-    is_claimed = False
-    # With stricter isolation, the database refuses the claim of whoever came second.
-    with (
-        _unless_another_was_faster(lambda: not is_claimed and load(projection) != saved),
-        ExitStack() as transaction,
-    ):
-        database = transaction.enter_context(projection.transaction())
-        if is_claimed := _claim(projection, database, change):
-            _apply(projection, database, change)
-            with _noting(projection, _FAILED_AT_END.format(change.reached.position)):
-                projection.execute(database, "RELEASE SAVEPOINT shoal_applying")
-                projection.execute(database, update(projection.name, change.reached._asdict(), {}))
-                transaction.close()
-    return is_claimed, load(projection)
-
-
-def is_locked(error: BaseException) -> bool:
-    """Return whether SQLite has given up waiting for another connection."""
-    return any(getattr(each, "sqlite_errorname", "").startswith("SQLITE_BUSY") for each in _causes(error))
-
-
-def _claim(projection: Projection[Any], database: Any, change: Change) -> bool:
-    """Lock the checkpoint's row if it is as expected. Whoever comes second waits, and finds that it has changed."""
-    # Outside a transaction, PostgreSQL refuses this, and SQLite begins one.
-    with _noting(projection, "the transaction did not begin. Its connection must not be in autocommit"):
-        projection.execute(database, "SAVEPOINT shoal_batch")
-    rows = projection.execute(database, update(projection.name, {"unfinished": 1}, change.expected)).rowcount
-    if rows not in {0, 1}:
-        raise ConfigError(
-            "execute", f"it must return a cursor that counts rows, but its rowcount is {rows!r}"
-        )
-    return bool(rows)
-
-
-def _apply(projection: Projection[Any], database: Any, change: Change) -> None:
-    # This savepoint is gone if the program's code ends the transaction. SQLite would commit at releasing the outer one.
-    projection.execute(database, "SAVEPOINT shoal_applying")
-    if change.reset:
-        with _noting(projection, "`reset` failed"):
-            _require_done("reset", projection.reset(database))
-    try:
-        for event in change.events:
-            _require_done("apply", projection.apply(database, event))
-    except Exception as error:
-        place = f"{event.stream_id}@{event.version}"
-        error.add_note(
-            f"projection {projection.name!r}: `apply` failed for the event {event.event_type!r} {place!r}, at "
-            f"position {event.position}"
-        )
-        raise
-
-
-def _require_done(name: str, result: object) -> None:
+def _require_done(name: str, result: object, advice: str = NOT_ASYNC) -> None:
     if iscoroutine(result):
         result.close()
-        raise ConfigError(name, NOT_ASYNC)
-
-
-def _run(projection: Projection[Any], sql: str) -> None:
-    with projection.transaction() as database:
-        projection.execute(database, sql)
-
-
-def _read(projection: Projection[Any]) -> Checkpoint | None:
-    if not (rows := _rows(projection)):
-        return None
-    return Checkpoint(**rows[0]) if isinstance(rows[0], Mapping) else Checkpoint(*rows[0])
-
-
-def _has_table(projection: Projection[Any]) -> bool:
-    return _rows(projection) is not None
-
-
-def _rows(projection: Projection[Any]) -> list[Any] | None:
-    """Return the projection's row in a list, or None if the table is missing."""
-    try:
-        with projection.transaction() as database:
-            return [*projection.execute(database, select(projection.name)).fetchall()]
-    except Exception as error:
-        for each in _causes(error):
-            codes = (getattr(each, "sqlstate", None), getattr(each, "pgcode", None))
-            if _UNDEFINED_TABLE in codes or "no such table: shoal_projections" in str(each):
-                return None
-        raise
-
-
-def _causes(error: BaseException | None) -> Iterator[BaseException]:
-    # Django and SQLAlchemy raise their own errors from the driver's.
-    while error is not None:
-        yield error
-        error = error.__cause__
+        raise ConfigError(name, advice)
 
 
 @contextmanager
@@ -146,15 +189,6 @@ def _unless_another_was_faster(is_done: Callable[[], bool]) -> Iterator[None]:
     """Pass on an error of the block, unless it turns out that another worker has done the same."""
     try:
         yield
-    except Exception:
-        if not is_done():
-            raise
-
-
-@contextmanager
-def _noting(projection: Projection[Any], note: str) -> Iterator[None]:
-    try:
-        yield
     except Exception as error:
-        error.add_note(f"projection {projection.name!r}: {note}")
-        raise
+        if is_locked(error) or not is_done():
+            raise

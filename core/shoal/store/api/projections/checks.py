@@ -1,0 +1,114 @@
+"""Compares what tables include with what the store has, before the tables are emptied, replaced or continued."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from msgspec import structs
+
+from shoal.errors import BeginningRemoved, OtherHistory
+from shoal.model.reads.selection import filter_of
+from shoal.store.api.projections.checkpoint import Checkpoint
+from shoal.store.api.projections.definition import Projection
+from shoal.store.api.projections.runner import Runner
+from shoal.store.api.projections.source import DISCARD, Source
+
+_BEGINNING = Checkpoint()
+
+
+class _Missing(NamedTuple):
+    """How many more events the tables include than the store has. Each number is negative if the store has more."""
+
+    kept: int
+    forgettable: int
+
+
+class Checks:
+    """The checks of one call. `pace` gets the position that a long check has reached, and the one at which it ends."""
+
+    def __init__(
+        self, runner: Runner, projection: Projection[Any], pace: Callable[[int, int], Awaitable[None]]
+    ) -> None:
+        self._runner = runner
+        self._projection = projection
+        self._pace = pace
+
+    async def require_reproducible(
+        self, source: Source, saved: Checkpoint, counted: Checkpoint = _BEGINNING
+    ) -> None:
+        """Raise BeginningRemoved if a rebuild would lose an event that the tables have gained since `counted`."""
+        if (missing := (await self._missing(source, saved, counted)).kept) > 0:
+            stays = f"stays at revision {saved.revision}, because its tables"
+            raise self._would_lose(stays, missing)
+
+    async def require_replaceable(self, name: str, former: Checkpoint) -> None:
+        """Raise BeginningRemoved or OtherHistory if new tables would lose an event of the projection `name`."""
+        source = Source(self._runner, self._projection, former.history)
+        try:
+            try:
+                await source.require_same_past(former)
+                missing = await self._missing(source, former, _BEGINNING)
+            except OtherHistory as error:
+                missing = await self.require_taken_over(former, error)
+        except OtherHistory as error:
+            error.add_note(f"The tables in question are those of {name!r}, which it replaces.")
+            raise
+        if missing.kept > 0:
+            raise self._would_lose(f"cannot replace {name!r}, whose tables", missing.kept)
+
+    async def require_taken_over(self, saved: Checkpoint, error: OtherHistory) -> _Missing:
+        """Raise OtherHistory unless the past of the tables is unchanged in the history that `error` has found."""
+        if error.shared_through is None:
+            raise error
+        source = Source(self._runner, self._projection, error.actual_history)
+        if saved.position > error.shared_through:
+            reason = (
+                f"the store was restored from a backup that ends at position {error.shared_through}, but its tables "
+                f"have reached {saved.position}. Restore a later backup of the store, or an earlier one of the tables"
+            )
+            raise source.refusal(error, reason)
+        await source.require_same_past(saved)
+        missing = await self._missing(source, saved, _BEGINNING)
+        if returned := -sum(each for each in missing if each < 0):
+            reason = (
+                f"the restore has brought back {returned} events that its tables lack. If you have deleted their "
+                "streams since the backup, delete them again"
+            )
+            raise source.refusal(error, reason)
+        return missing
+
+    async def first_passed(self, saved: Checkpoint, types: tuple[str, ...]) -> str | None:
+        """Describe the first event of these types that the tables have passed, if there is one."""
+        selection = structs.replace(self._projection.selection, types=types, query=None)
+        source = Source(self._runner, replace(self._projection, selection=selection), saved.history)
+        after = 0
+        while after < saved.position:
+            batch = await source.batch(after)
+            if batch.events and (first := batch.events[0]).position <= saved.position:
+                return f"{first.event_type!r} at position {first.position}"
+            if batch.events or batch.next >= batch.head:
+                break
+            after = batch.next
+        return None
+
+    async def _missing(self, source: Source, saved: Checkpoint, counted: Checkpoint) -> _Missing:
+        stored = saved._replace(events=counted.events, forgettable=counted.forgettable)
+        async for page in source.pages(filter_of(saved.selection), counted.position, saved.position):
+            stored = stored.counting(
+                [event for event in page.events if event.position <= saved.position and not event.lost]
+            )
+            if page.next < saved.position:
+                await self._pace(page.next, saved.position)
+        forgettable = saved.forgettable - stored.forgettable
+        return _Missing(saved.events - stored.events - forgettable, forgettable)
+
+    def _would_lose(self, refusal: str, missing: int) -> BeginningRemoved:
+        return BeginningRemoved(
+            "",
+            0,
+            f"projection {self._projection.name!r} {refusal} include {missing} events that were deleted or removed. "
+            f"{DISCARD}. If retention or scavenging has removed them, the projection needs allow_removed=True for "
+            "that. Later rebuilds can lose the streams that `may_forget` has named from that build on",
+        )

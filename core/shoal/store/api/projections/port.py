@@ -1,0 +1,18 @@
+"""What projections need of a store."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from shoal.store.api.streams import Streams
+from shoal.store.common.projection_reports import ProjectionReport
+
+
+class ProjectedStore(Protocol):
+    """See `shoal.store.api.Store`."""
+
+    @property
+    def history(self) -> str: ...
+    @property
+    def streams(self) -> Streams: ...
+    async def _report_projection(self, name: str, report: ProjectionReport, history: str) -> None: ...
