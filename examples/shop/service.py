@@ -23,11 +23,13 @@ async def running(
     outbox = directory / "mails"
     await asyncio.to_thread(outbox.mkdir, parents=True, exist_ok=True)
     tables = tables_at(directory / "orders.db")
-    # A new revision rebuilds the tables here.
-    await store.project(tables, timeout_ms=None, discard_tables=discard_tables)
+    if discard_tables:
+        await store.project(tables, timeout_ms=None, discard_tables=True)
     async with mails.subscribe(store) as consumer, asyncio.TaskGroup() as tasks:
-        tasks.create_task(consumer.run(partial(mails.send, outbox)))
         following = tasks.create_task(store.follow(tables))
+        # This waits for the rebuild after a new revision. Meanwhile the follower shows the node its progress.
+        await store.project(tables, timeout_ms=None)
+        tasks.create_task(consumer.run(partial(mails.send, outbox)))
         yield tables
         consumer.stop()  # This lets the current mail finish, so that an ordinary stop repeats none.
         following.cancel()

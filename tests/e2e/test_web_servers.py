@@ -17,11 +17,12 @@ import shoal
 from tests.e2e.test_manual import PYTHON, TITLED, output_of
 from tests.support.fixtures.http_node import running_node
 from tests.support.processes.shoald import clean_environ
-from tests.support.waiting import containing, equal_to, eventually
+from tests.support.waiting import equal_to, eventually
 
 pytestmark = pytest.mark.slow
 
 PAGE = (Path(__file__).parents[2] / "docs/guide/web-servers.md").read_text()
+GUIDE = (Path(__file__).parents[2] / "docs/guide/projections.md").read_text()
 EXAMPLES = dict(re.findall(r"^```python (\w+)\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL))
 DJANGO_PROJECT = """
 from django.conf import settings
@@ -116,33 +117,31 @@ async def test_the_worker_ends_on_sigterm_with_its_events_acknowledged(tmp_path)
         assert (worker.returncode, (await store.subscriptions.stats("greeter")).lag) == (0, 0)
 
 
-async def test_the_guides_follower_ends_on_sigterm_and_its_alarm_reports_the_stall(tmp_path):
+async def test_the_guides_follower_ends_on_sigterm_holds_back_retention_and_is_replaced(tmp_path):
     (first,) = [block for block in PYTHON if block.page == "projections"]
     (tmp_path / "tables.py").write_text(first.text.partition("\nwith shoal")[0])
-    for name in ("follower", "mirror"):
+    for name in ("follower", "replacing"):
         (tmp_path / f"{name}.py").write_text(TITLED[name].text)
     paid = shoal.NewEvent("paid", {"article": "tea", "cents": 1})
 
-    def sold():
+    def sold(table="sales"):
         with closing(sqlite3.connect(tmp_path / "orders.db")) as database:
-            return database.execute("SELECT cents FROM sales").fetchall()
+            return database.execute(f"SELECT sum(cents) FROM {table}").fetchone()[0]
 
     async with running_node(tmp_path / "board") as node, shoal.connect(node.url) as store:
 
         async def run(script):
-            await output_of("bash", "-ec", f"export SHOAL_URL={node.url}; {script}", cwd=tmp_path)
-
-        async def alarm():
-            return await output_of("shoal", "alarm", "list", "--url", node.url, cwd=tmp_path)
+            return await output_of("bash", "-ec", f"export SHOAL_URL={node.url}; {script}", cwd=tmp_path)
 
         async with running("follower", tmp_path, node.url) as follower:
             await store.streams.append("order-1", shoal.NO_STREAM, [paid] * 200)
-            await eventually(lambda: asyncio.to_thread(sold), equal_to([(200,)]), ignoring=sqlite3.Error)
+            await eventually(lambda: asyncio.to_thread(sold), equal_to(200), ignoring=sqlite3.Error)
         assert follower.returncode == 0
-        await run(f"python mirror.py; {TITLED['stall'].text}")
-        assert (await store.subscriptions.stats("order-tables")).lag == 0
+        await run(TITLED["hold"].text)
         await store.streams.append("order-2", shoal.NO_STREAM, [paid] * 101)
-        await eventually(alarm, containing("firing"))
         await store.streams.scavenge("order-2", keep_versions=1, require_snapshot=False)
-        await run("python mirror.py")
-        assert await asyncio.to_thread(sold) == [(301,)]
+        assert await run("python replacing.py") == ""
+        assert await asyncio.to_thread(sold, "sales_2") == 301
+        (delete,) = re.findall(r"`(shoal subscription delete .*?)`", GUIDE)
+        await run(delete)
+        assert await store.subscriptions.list() == []

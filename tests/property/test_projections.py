@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from dataclasses import dataclass, replace
+from itertools import product
 
 import pytest
 from hypothesis import given
@@ -12,6 +13,8 @@ from hypothesis import strategies as st
 
 from shoal import ANY_VERSION, EventFilter, Query, QueryItem, StreamWrite
 from shoal.errors import BeginningRemoved
+from shoal.model.reads.query import compile_filter
+from shoal.model.reads.selection import added_types, canonical
 from shoal.projections import OtherRevision
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
@@ -31,7 +34,8 @@ class Written:
 async def run_history(rng):
     store = MemoryStore("main", FakeClock(), Limits(page_events=3))
     written, tables = [], []
-    await store.project(projection := ledger())
+    may_forget = rng.sample(STREAMS, rng.randint(0, 2))
+    await store.project(projection := ledger(may_forget=may_forget))
 
     def of_accounts(fate):
         return [each.position for each in written if each.fate == fate and each.stream_id[0] == "a"]
@@ -68,7 +72,8 @@ async def run_history(rng):
             tables = sorted({*tables, *of_accounts("stored")})
         elif action == "revise":
             projection = replace(projection, revision=projection.revision + 1)
-            would_lose = not {*tables} <= {*of_accounts("stored")}
+            gone = [written[position - 1] for position in {*tables} - {*of_accounts("stored")}]
+            would_lose = any(each.stream_id not in may_forget for each in gone)
             accepted_gaps = {*of_accounts("removed")}
             if would_lose or accepted_gaps:
                 with pytest.raises(BeginningRemoved):
@@ -128,3 +133,23 @@ def test_a_selection_is_recognised_in_any_order_and_one_with_another_tag_is_not(
         assert await seen(first) == expected
 
     asyncio.run(scenario())
+
+
+def test_a_selection_with_added_types_differs_only_in_events_of_those_types():
+    rng = random.Random(0)
+
+    def some(names):
+        return tuple(rng.sample(names, rng.randint(0, 2)))
+
+    def selection():
+        items = tuple(QueryItem(some("abc"), some("xy")[:1]) for _ in range(rng.randint(0, 2)))
+        return EventFilter(some("abc"), query=Query(items) if items else None)
+
+    wider = 0
+    for old, new in product([selection() for _ in range(200)], repeat=2):
+        if added := added_types(canonical(old), canonical(new)):
+            wider += 1
+            for event in product("s", "abcd", ((), "x", "y", "xy")):
+                was, is_now = compile_filter(old)(*event), compile_filter(new)(*event)
+                assert was == is_now or (is_now and event[1] in added)
+    assert wider > 100

@@ -10,6 +10,7 @@ from urllib.parse import quote
 
 from shoal.config import DEFAULT_STORE
 from shoal.errors import Unavailable
+from shoal.model.machine.subscriptions import PROJECTION_PREFIX
 from shoal.testing.history import HistoryEvent
 from shoal_host.lab.calls import placed_event
 from shoal_host.lab.cluster import LabNode
@@ -39,6 +40,8 @@ async def read_subscriptions(node: LabNode, own_stores: set[str]) -> list[Subscr
     found = []
     for store in sorted({each["name"] for each in (await _page(node, "/v1/stores"))["stores"]} - own_stores):
         for listed in (await _page(node, f"/v1/stores/{store}/subscription-stats"))["subscriptions"]:
+            if listed["name"].startswith(PROJECTION_PREFIX):
+                continue  # Its lag includes all that the tables have gained in the last minute.
             path = f"/v1/stores/{store}/subscriptions/{quote(listed['name'], safe='')}"
             stats = listed
             while stats.get("uncounted"):  # Each request counts more of a large backlog.

@@ -35,6 +35,7 @@ from shoal.model.machine.commands import (
     RemoveRetention,
     RemoveRollUps,
     ReplayParked,
+    ReportProjection,
     ResetSubscription,
     RollUpAndCut,
     RollUpRow,
@@ -345,3 +346,9 @@ def _level_nine() -> Iterator[list[Command]]:
     ]
     yield [append("short", ANY_VERSION, 96, condition=forbids(("spent",), ("coupon",)))]
     yield [DeleteStream(MAIN, "g", ANY_VERSION, hard=False)]
+    reports = [(5, False), (3, False), (3, True), (3, True), (2**50, False)]
+    yield [ReportProjection(MAIN, "$projection:sales", b'{"types":["copied"]}', *each) for each in reports]
+    yield [
+        ReportProjection(MAIN, name, b"{}", 2**50, may_go_back=False)
+        for name in ("$projection:sales", "late")
+    ]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from shoal.features.alarms.evaluation import short
+from shoal.model.machine.subscriptions import PROJECTION_PREFIX
 
 _SOLVED: Final = "the problem with {} is solved"
 """Neutral wording for things that may not work again, because the owner may have removed them instead."""
@@ -52,4 +53,6 @@ def all_clear(cause: str) -> str | None:
         of_store = "" if store == "main" else f" of store {store}"
     if kind == "connector-failing" and name.startswith(("input/", "output/")):
         name = name.replace("/", " ", 1)
+    if kind == "subscription-stalled" and name.startswith(PROJECTION_PREFIX):
+        return f"projection {short(name.removeprefix(PROJECTION_PREFIX))}{of_store} is no longer stuck"
     return _BY_CAUSE[kind].format(short(name) + of_store)

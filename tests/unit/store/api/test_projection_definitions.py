@@ -10,10 +10,11 @@ from dataclasses import replace
 import pytest
 
 from shoal import EventFilter, Query, QueryItem
-from shoal.errors import ConfigError
+from shoal.errors import ConfigError, OtherHistory
+from shoal.projections import OtherRevision
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
-from tests.support.ledger import book, ledger, reset, seen
+from tests.support.ledger import book, column, ledger, reset, seen
 
 
 @pytest.mark.parametrize(
@@ -22,6 +23,8 @@ from tests.support.ledger import book, ledger, reset, seen
         *(("name", each) for each in ("", "it's", "a" * 129, None)),
         *(("revision", each) for each in (0, "2", 1.5, True, 2**63)),
         ("allow_removed", "no"),
+        *(("may_forget", each) for each in ("", None, True, [b"a"], {"a": 1})),
+        *(("replaces", each) for each in ("", "ledger", ledger())),
         ("selection", EventFilter(since="2020-01-01T00:00:00Z")),
         ("transaction", "orders.db"),
         ("apply", asyncio.sleep),
@@ -64,3 +67,24 @@ async def test_the_released_format_of_a_checkpoint_is_continued():
     await asyncio.to_thread(write)
     await store.project(projection)
     assert await seen(projection) == [3]
+
+
+async def test_a_checkpoint_with_a_field_of_a_later_release_needs_a_revision():
+    store = MemoryStore("main", FakeClock())
+    await store.project(projection := ledger())
+    stored = await book(store)
+    later = """UPDATE shoal_projections SET selection = '{"stream_pattern": "account-*", "later": 1}'"""
+    await asyncio.to_thread(column, projection, later)
+    with pytest.raises(OtherRevision, match="later"):
+        await store.project(projection)
+    await store.project(replace(projection, revision=2))
+    assert await seen(projection) == stored
+
+
+async def test_the_tables_of_one_memory_store_are_not_taken_for_those_of_another():
+    first, second = MemoryStore("main", FakeClock()), MemoryStore("main", FakeClock())
+    await book(first)
+    await book(second, "account-bob")
+    await first.project(projection := ledger())
+    with pytest.raises(OtherHistory, match="discard_tables=True"):
+        await second.project(projection)

@@ -252,13 +252,14 @@ class CatchUp:
         formers: dict[str, Checkpoint] = {}
         # Those tables may be unfinished too, and then stand for the ones that they were to replace.
         while name and name not in formers:
-            if (former := await self._transact(partial(self._tables.read, name))) is None:
+            former = await self._transact(partial(self._tables.read, name))
+            if former is None or not former.revision:
                 break
             formers[name] = former
             name = former.replaces
         if batch is None and not formers:
             log.warning(
-                "projection %r replaces %r, which is not in its database, so nothing is checked",
+                "projection %r replaces %r, which has no tables in its database, so nothing is checked",
                 self._projection.name,
                 name,
             )

@@ -37,6 +37,7 @@ class Reporter:
             return
         if self._seen.revision and saved.position != self._seen.position:
             self._moved = True
+            self.checked = 0
         if saved.position < self._seen.position:  # A hold on retention must cover a rebuild at once.
             self._progress_ms = 0
         self._seen = saved
