@@ -42,6 +42,7 @@ LONG_FOLDERS = (
 STAY_IN_GATE = (
     "tests/e2e/test_manual.py",
     "tests/e2e/test_install.py",
+    "tests/e2e/test_orms.py::test_the_users_tests_pass_without_a_node_and_fail_if_apply_is_broken",
     "tests/e2e/test_up_cluster.py::test_killing_the_leader_loses_nothing_and_appends_continue",
 )
 

@@ -177,10 +177,9 @@ def test_there_is_one_writer_at_a_time(disk: Path) -> None:
 
 def test_a_round_holds_no_tokens_and_no_secrets() -> None:
     document = SaveSnapshot("main", PRIVATE_PREFIX + "alarms", 1, b"public", metadata=b"secret")
-    payload = encode(
-        Proposal(1, 1, [document, AppendAndSave("main", [], document=document), ChangeTokens([], ["secret"])])
-    )
-    *_, kept = _anonymous(Record(Kind.NORMAL, 1, 1, payload, 0, 0, 0, 0))
+    commands = [document, AppendAndSave("main", [], document=document), ChangeTokens([], ["secret"])]
+    payload = encode(proposal := Proposal(1, 1, commands))
+    *_, kept = _anonymous(Record(Kind.NORMAL, 1, 1, payload, 0, 0, 0, 0), proposal)
     assert (kept.count(b"public"), kept.count(b"secret")) == (2, 0)
 
 

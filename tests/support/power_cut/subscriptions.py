@@ -21,6 +21,7 @@ from shoal.model.machine.commands import (
     ExtendLeases,
     Parked,
     ReplayParked,
+    ReportProjection,
     ResetSubscription,
     Settle,
 )
@@ -174,6 +175,7 @@ class Draws:
             (10, self._reset),
             (8, self._change),
             (8, self._delete),
+            (8, self._report),
         )
         (chosen,) = self._rng.choices([call for _, call in choices], [weight for weight, _ in choices])
         return chosen(known)
@@ -258,6 +260,18 @@ class Draws:
         def accepted(response: Any) -> None:
             self._same_start(response.state.checkpoint, command.to)
             self._subscriptions.reset(response.state, response.state.checkpoint)
+            self._model.note()
+
+        return command, accepted
+
+    def _report(self, _known: SubscriptionState) -> Draw:
+        command = ReportProjection(
+            self._store, "$projection:sales", b"{}", self._position(), may_go_back=True
+        )
+
+        def accepted(response: Any) -> None:
+            self._same_start(response.state.checkpoint, command.position)
+            self._subscriptions.states[command.name] = response.state
             self._model.note()
 
         return command, accepted
