@@ -115,7 +115,7 @@ on_subscriptions = st.one_of(
     st.builds(ReplayParked, texts, texts, u53, positions),
     st.builds(ResetSubscription, texts, texts, beginnings),
     st.builds(ChangeSelector, texts, texts, options, st.lists(texts, max_size=2), selector=st.binary()),
-    st.builds(ReportProjection, texts, texts, st.binary(), u53, st.booleans()),
+    st.builds(ReportProjection, texts, texts, st.binary(), u53),
     st.builds(ExtendLeases, texts, texts, u53, positions),
 )
 writes = st.lists(st.builds(Write, texts, st.integers(-4, 2**53), st.lists(events, max_size=3)), max_size=3)

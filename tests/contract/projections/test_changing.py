@@ -30,7 +30,7 @@ async def test_erasures_stop_no_revision_whereas_a_deleted_account_does(store, m
     await store.streams.delete("account-0")
     kept += await book(store, "customer-9", 3)
     await store.project(projection)
-    with pytest.raises(BeginningRemoved, match="include 1 events"):
+    with pytest.raises(BeginningRemoved, match="include 1 event "):
         await store.project(replace(projection, revision=9, may_forget="*"))
     assert await seen(projection) == kept
 
@@ -109,7 +109,7 @@ async def test_the_old_tables_say_what_the_new_ones_may_lose(store, may_forget):
     new = beside(old, may_forget="*")
     if not may_forget:
         for refused in (new, replace(new, revision=2)):
-            with pytest.raises(BeginningRemoved, match=r"cannot replace 'ledger'.* 1 events"):
+            with pytest.raises(BeginningRemoved, match=r"cannot replace 'ledger'.* 1 event "):
                 await store.project(refused)
     await store.project(new, discard_tables=not may_forget)
     await store.project(new)
@@ -160,6 +160,17 @@ async def test_a_new_database_is_built_with_a_warning_that_nothing_is_replaced(s
         await store.project(new := beside(old))
     assert await rows(new) == stored
     assert caplog.text.count("replaces 'ledger', which has no tables in its database") == 1
+
+
+async def test_a_misspelled_name_does_not_escape_the_check(store):
+    stored = await book(store, "account-bob")
+    await store.project(old := ledger())
+    await store.project(harmless := beside(old, "harmless", replaces="leger", may_forget="*"))
+    assert await rows(harmless) == stored
+    await store.streams.delete("account-bob")
+    with pytest.raises(BeginningRemoved, match=r"'leger', which has no tables here. If 'ledger' is meant"):
+        await store.project(beside(old, replaces="leger"))
+    await store.project(beside(old, replaces=None))
 
 
 # -- further types -------------------------------------------------------------------------------

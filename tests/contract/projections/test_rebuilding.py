@@ -68,7 +68,9 @@ async def test_tables_that_the_store_cannot_reproduce_stay_until_they_are_discar
     else:
         await store.streams.delete("account-bob", hard=loss == "erase")
     await book(store, "account-bob" if loss == "delete and append again" else "account-eve")
-    with pytest.raises(BeginningRemoved, match=r"include 1 events .*discard_tables=True.*allow_removed=True"):
+    with pytest.raises(
+        BeginningRemoved, match=r"include 1 event .*revision 1 again.*discard_tables=True.*allow_removed=True"
+    ):
         await store.project(new)
     assert await cents(old) == 3
     await store.project(old)

@@ -15,10 +15,10 @@ import pytest
 
 from shoal.errors import ConfigError
 from shoal.projections import sqlite
-from shoal.store.api.projections import sqlite_file, waits
+from shoal.store.api.projections import catch_up, sqlite_file, waits
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
-from tests.support.ledger import apply, book, column, followed, ledger, seen
+from tests.support.ledger import apply, book, column, ledger, seen
 from tests.support.processes.projection_worker import with_psycopg
 from tests.support.servers.postgresql import shared_postgresql
 from tests.support.waiting import containing, eventually
@@ -97,25 +97,77 @@ async def test_a_rebuild_that_waits_says_so_lets_queries_through_and_finishes(
 
 
 @pytest.mark.slow
-async def test_another_worker_takes_over_from_a_frozen_one(store, url, monkeypatch):
+@pytest.mark.parametrize("is_within_a_statement", [False, True])
+async def test_another_worker_takes_over_from_a_frozen_one(store, url, monkeypatch, is_within_a_statement):
     monkeypatch.setattr(waits, "IDLE_MS", 300)
+    for name in ("LOOK_EVERY_MS", "TURN_MS"):
+        monkeypatch.setattr(catch_up, name, 100)
     is_frozen, may_wake = threading.Event(), threading.Event()
 
     def freezing(database, event):
         apply(database, event)
-        is_frozen.set()
-        may_wake.wait()
+        if event.position == 1_201 and not is_frozen.is_set():
+            with database.cursor().copy("COPY seen FROM STDIN") if is_within_a_statement else nullcontext():
+                is_frozen.set()
+                may_wake.wait()
 
-    await store.project(projection := ledger(**with_psycopg(url)))
-    stored = await book(store, count=2)
-    frozen = asyncio.create_task(store.project(replace(projection, apply=freezing)))
+    # The worker freezes in its third batch, while it has the turn of its process.
+    await store.project(projection := ledger(**with_psycopg(url), apply=freezing))
+    stored = [each for _ in range(3) for each in await book(store, count=600)]
+    frozen = asyncio.create_task(store.project(projection, timeout_ms=None))
     try:
         await eventually(is_frozen.is_set)
-        async with followed(store, projection):
-            assert await seen(projection) == stored
+        await store.project(projection, timeout_ms=None)
+        assert await seen(projection) == stored
     finally:
         may_wake.set()
     assert (await frozen, await seen(projection)) == (stored[-1], stored)
+
+
+@pytest.mark.slow
+async def test_a_short_lock_in_apply_is_waited_for_without_an_error(store, url, monkeypatch):
+    monkeypatch.setattr(waits, "FIRST_WAIT_MS", 50)
+    calls = []
+    await store.project(projection := ledger(**with_psycopg(url)))
+    await book(store)
+    counting = replace(projection, apply=lambda *arguments: (calls.append(None), apply(*arguments)))
+    is_old = "SELECT 1 FROM pg_locks WHERE clock_timestamp() - waitstart > INTERVAL '0.3 seconds'"
+    with closing(await connected(url)) as other:
+        await asyncio.to_thread(other.execute, "LOCK seen")
+        call = asyncio.create_task(store.project(counting))
+        await eventually(lambda: asyncio.to_thread(column, projection, is_old))
+    assert (await call, len(calls)) == (1, 1)
+
+
+@pytest.mark.slow
+async def test_a_slow_batch_keeps_its_raised_limit_for_the_next_call(store, url, monkeypatch, caplog):
+    monkeypatch.setattr(waits, "IDLE_MS", 300)
+    calls = []
+
+    def slow(database, event):
+        calls.append(None)
+        assert len(calls) != 2
+        threading.Event().wait(0.5)
+        apply(database, event)
+
+    await store.project(projection := ledger(**with_psycopg(url), apply=slow))
+    stored = await book(store)
+    with pytest.raises(AssertionError):
+        await store.project(projection)
+    await store.project(projection)
+    assert (await seen(projection), caplog.text.count("It tries again")) == (stored, 1)
+
+
+@pytest.mark.slow
+async def test_an_error_of_a_busy_apply_is_not_taken_for_idling(store, url, monkeypatch, caplog):
+    monkeypatch.setattr(waits, "IDLE_MS", 500)
+    await book(store)
+    failing = ledger(
+        **with_psycopg(url), apply=lambda database, _: (database.execute("SELECT pg_sleep(0.6)"), 1 / 0)
+    )
+    with pytest.raises(ZeroDivisionError):
+        await store.project(failing)
+    assert "It tries again" not in caplog.text
 
 
 @pytest.mark.slow
@@ -195,10 +247,14 @@ class AsyncSession:
         pass
 
 
+async def sessions():
+    yield AsyncSession()
+
+
 @pytest.mark.parametrize(
     "transaction",
-    [AsyncSession, lambda: asyncio.sleep(0), lambda: nullcontext(AsyncSession())],
-    ids=["context manager", "coroutine", "within a blocking one"],
+    [AsyncSession, lambda: asyncio.sleep(0), lambda: nullcontext(AsyncSession()), partial(sessions)],
+    ids=["context manager", "coroutine", "within a blocking one", "generator"],
 )
 async def test_an_async_session_is_refused_with_the_remedy(store, transaction):
     for call in (store.project, store.follow):

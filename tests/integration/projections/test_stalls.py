@@ -13,7 +13,7 @@ import shoal
 from shoal import EventFilter, Query, QueryItem
 from shoal.base.futures import cancel_and_wait
 from shoal.errors import BeginningRemoved, InvalidRequest
-from shoal.store.api.projections import following, source
+from shoal.store.api.projections import following, reporter, source
 from shoal.store.api.projections.runner import Runner
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
@@ -50,9 +50,10 @@ class Site:
             await cancel_and_wait(task)
 
     async def settle(self):
-        """Let the followers poll or retry a few times."""
-        enough = self.transactions + 12
-        await eventually(lambda: self.transactions >= enough)
+        """Let the followers poll or retry a few times, and report what they have seen."""
+        for _ in range(2):
+            self.clock.advance(reporter.NEWS_EVERY_MS)
+            await eventually(lambda enough=self.transactions + 12: self.transactions >= enough)
 
     async def wait(self, minutes):
         for _ in range(minutes):
@@ -118,6 +119,41 @@ async def test_a_dead_follower_is_reported_only_for_its_own_events_and_until_it_
     assert await site.findings() == []
 
 
+async def test_a_follower_that_stops_soon_after_its_last_event_leaves_nothing_waiting(site):
+    async with site.following(ledger()):
+        for _ in range(3):
+            stored = await book(site.store)
+            await site.settle()
+    site.clock.advance(6 * MINUTE_MS)
+    assert await site.findings() == []
+    await site.store.streams.read_all()  # This lets the store's timers run.
+    await eventually(site.checkpoint, equal_to(stored[-1]))
+
+
+async def test_a_stall_is_reported_although_retention_leaves_only_young_events(site):
+    async with site.following(ledger()):
+        pass
+    reported = []
+    for _ in range(7):
+        await book(site.store, count=2)
+        await shorten(site.store, "account-ada")
+        reported.append(len(await site.findings()))
+        site.clock.advance(MINUTE_MS)
+    assert reported == [0, 0, 0, 0, 0, 1, 1]
+
+
+async def test_a_rebuild_that_has_failed_before_its_follower_started_is_reported_in_a_quiet_store(site):
+    await book(site.store, count=600)
+    await book(site.store, count=600, cents=0)
+    async with site.following(old := ledger()):
+        await site.wait(1)
+    with pytest.raises(AssertionError):
+        await site.store.project(new := replace(old, revision=2, apply=fussy))
+    async with site.following(new):
+        await site.wait(5)
+        assert (len(await site.findings()), await site.checkpoint()) == (1, 600)
+
+
 async def test_a_database_that_was_never_reached_is_reported(site):
     def unreachable():
         raise ConnectionError
@@ -147,7 +183,7 @@ async def test_a_long_check_and_a_slow_build_are_progress(site, monkeypatch):
     async with site.following(old := ledger()):
         pass
     await book(site.store)
-    found = []
+    found, built = [], []
 
     async def slowly(call):
         site.clock.advance(MINUTE_MS // 2)
@@ -155,13 +191,14 @@ async def test_a_long_check_and_a_slow_build_are_progress(site, monkeypatch):
         return await call
 
     def slow(database, event):
-        site.clock.advance(2 * MINUTE_MS)
+        built.append(site.clock.advance(2 * MINUTE_MS))
         apply(database, event)
 
     site.store.subscriptions.progress.projections.restart()
     async with site.following(new := replace(old, revision=2, apply=slow), slowly):
-        await eventually(site.checkpoint, equal_to(stored[-1] + 1))
-    assert (found, await seen(new)) == ([], [*range(1, 14)])
+        await eventually(lambda: seen(new), equal_to([*range(1, stored[-1] + 2)]))
+        await eventually(lambda: len(built), equal_to(stored[-1] + 1))
+    assert found == []
 
 
 async def test_a_follower_that_is_restarted_after_each_refusal_is_reported(site, monkeypatch):
@@ -186,7 +223,8 @@ async def test_a_follower_that_is_restarted_after_each_refusal_is_reported(site,
 
 async def test_the_node_writes_once_a_minute_while_the_tables_move_and_otherwise_not(site):
     decider = site.store._context.sequencer.decider
-    async with site.following(projection := ledger()):
+    projection = ledger()
+    async with site.following(projection), site.following(replace(projection)):
         before = decider.applied_index
         stored = []
         for _ in range(12):
@@ -195,7 +233,7 @@ async def test_the_node_writes_once_a_minute_while_the_tables_move_and_otherwise
             site.clock.advance(MINUTE_MS // 6)
         await site.wait(3)
         assert await site.checkpoint() == stored[-1]
-        assert decider.applied_index - before - len(stored) <= 3
+        assert decider.applied_index - before - len(stored) <= 4
 
 
 @pytest.mark.parametrize("holds", [False, True])

@@ -122,7 +122,7 @@ subscribes = st.one_of(
     names.map(lambda name: ChangeSelector("main", name, SubscriptionOptions(), [], selector=b"null")),
     st.builds(DeleteSubscription, st.just("main"), names, st.sampled_from([None, "all", "stream"])),
     st.builds(ResetSubscription, st.just("main"), names, starts),
-    st.builds(ReportProjection, st.just("main"), names, st.just(b"{}"), st.integers(0, 12), st.booleans()),
+    st.builds(ReportProjection, st.just("main"), names, st.just(b"{}"), st.integers(0, 12)),
 )
 parks = st.builds(
     Parked,

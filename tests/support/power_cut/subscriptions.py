@@ -265,9 +265,7 @@ class Draws:
         return command, accepted
 
     def _report(self, _known: SubscriptionState) -> Draw:
-        command = ReportProjection(
-            self._store, "$projection:sales", b"{}", self._position(), may_go_back=True
-        )
+        command = ReportProjection(self._store, "$projection:sales", b"{}", self._position())
 
         def accepted(response: Any) -> None:
             self._same_start(response.state.checkpoint, command.position)

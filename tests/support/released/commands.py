@@ -346,9 +346,5 @@ def _level_nine() -> Iterator[list[Command]]:
     ]
     yield [append("short", ANY_VERSION, 96, condition=forbids(("spent",), ("coupon",)))]
     yield [DeleteStream(MAIN, "g", ANY_VERSION, hard=False)]
-    reports = [(5, False), (3, False), (3, True), (3, True), (2**50, False)]
-    yield [ReportProjection(MAIN, "$projection:sales", b'{"types":["copied"]}', *each) for each in reports]
-    yield [
-        ReportProjection(MAIN, name, b"{}", 2**50, may_go_back=False)
-        for name in ("$projection:sales", "late")
-    ]
+    yield [ReportProjection(MAIN, "$projection:sales", b'{"types":["copied"]}', at) for at in (5, 3, 3)]
+    yield [ReportProjection(MAIN, name, b"{}", 2**50) for name in ("$projection:sales", "late")]

@@ -75,17 +75,14 @@ def compile_selector(definition: Definition) -> Selector:
         case "stream":
             return _stream(wanted)
         case "all" | "projection":
-            return _filtered(
-                filter_of(msgspec.convert(wanted, Selection)) if wanted else EventFilter(), _EVERY
-            )
+            selection = filter_of(msgspec.convert(wanted, Selection)) if wanted else EventFilter()
+            return _filtered(selection, _routes(selection))
         case "event_type":
             types = (wanted,) if isinstance(wanted, str) else tuple(wanted)
-            return _filtered(EventFilter(types=types), tuple(("type", name) for name in types))
+            return _filtered(selection := EventFilter(types=types), _routes(selection))
         case "event_pattern":
-            system = wanted.startswith(SYSTEM_PREFIX)
-            beginning = _WILD.split(wanted, 1)[0]
-            route = ("prefix", beginning) if beginning else ("pattern", wanted)
-            return _filtered(EventFilter(stream_pattern=wanted, system=system), (route,))
+            selection = EventFilter(stream_pattern=wanted, system=wanted.startswith(SYSTEM_PREFIX))
+            return _filtered(selection, _routes(selection))
         case "event_payload":
             # Payloads need to be decoded exactly only if the selector has a number that a double would round.
             exact = definition != round_numbers(definition)
@@ -121,6 +118,15 @@ def within_stream(selector: Selector, stream_id: str) -> Selector:
         return row[STREAM_ID] == stream_id and selects(selector, row)
 
     return msgspec.structs.replace(_stream(stream_id), matches=matches, residual=matches)
+
+
+def _routes(selection: EventFilter) -> tuple[tuple[str, str], ...]:
+    if selection.types:
+        return tuple(("type", name) for name in selection.types)
+    if (pattern := selection.stream_pattern) is None:
+        return _EVERY
+    beginning = _WILD.split(pattern, 1)[0]
+    return (("prefix", beginning) if beginning else ("pattern", pattern),)
 
 
 def _stream(stream_id: str) -> Selector:

@@ -308,16 +308,12 @@ class ResetSubscription(_Logged, frozen=True, tag=12):
 
 
 class ReportProjection(_Logged, frozen=True, tag=31):
-    """Create or move the subscription that mirrors a projection's tables. Requires feature level 9.
-
-    The checkpoint goes back to `position` only if `may_go_back` is set.
-    """
+    """Create or move the subscription that mirrors a projection's tables. Requires feature level 9."""
 
     store: str
     name: str
     selector: bytes
     position: int
-    may_go_back: bool
 
 
 class ChangeTokens(_Logged, frozen=True, tag=13):

@@ -328,13 +328,12 @@ def _reset(state: Clocked, known: SubscriptionState, command: ResetSubscription,
     return SubscriptionChanged(changed, forget_after=to), SubscriptionResult(changed)
 
 
-def is_news(known: SubscriptionState, report: ReportProjection) -> bool:
-    """Return whether a report changes the projection's subscription."""
-    # Followers of one name may have a database each. If they are stalled at different positions, their reports must not
-    # take turns, because that would look like progress.
-    if report.position < known.checkpoint and not report.may_go_back:
-        return False
-    return (report.position, report.selector) != (known.checkpoint, known.definition.selector)
+def not_a_projection(name: str) -> AlreadyExists:
+    """Return the error for a report to a subscription that a client has made."""
+    return AlreadyExists(
+        f"subscription {name!r} is not that of a projection: delete it, or rename the projection",
+        subscription=name,
+    )
 
 
 def _report(
@@ -342,12 +341,7 @@ def _report(
 ) -> Outcome:
     definition = Definition("projection", report.selector, "beginning")
     if known is not None and not known.is_projection:
-        raise AlreadyExists(
-            f"subscription {report.name!r} is not that of a projection: delete it, or rename the projection",
-            subscription=report.name,
-        )
-    if known is not None and not is_news(known, report):
-        return None, SubscriptionResult(known)
+        raise not_a_projection(report.name)
     checkpoint = min(report.position, state.position)
     # Like a reset, every report begins a generation. So a removal that is under way looks at the subscription again.
     generation = _new_generation(state, clock_us)

@@ -19,11 +19,12 @@ _Position = Annotated[int, msgspec.Meta(ge=0, le=MAX_VERSION)]
 class ProjectionReport(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The tables are complete up to `position`.
 
-    The node takes over a lower position than before only if the follower has seen the tables move (`moved`), as in a
-    rebuild. `checked` is the position that a check of the tables' events has reached, which is progress too.
+    The node takes over a lower position, as in a rebuild, or another selection only if the report `is_new`, which means
+    that it does not repeat the follower's last one. `checked` is the position that a check of the tables' events has
+    reached, which is progress too.
     """
 
     selection: Selection
     position: _Position = 0
-    moved: bool = False
+    is_new: bool = False
     checked: _Position = 0

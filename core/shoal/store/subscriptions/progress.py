@@ -32,6 +32,7 @@ from shoal.store.subscriptions.findings import MaySee, RecentLosses, Retries, fi
 from shoal.store.subscriptions.lag import Lag
 from shoal.store.subscriptions.projection_progress import ProjectionProgress
 from shoal.store.subscriptions.requests import require_same, state_of
+from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.types import SubscriptionStats
 
 SCAN_LIMIT = 100_000
@@ -52,7 +53,9 @@ class _Deliveries(NamedTuple):
 class Progress:
     """The reports of one store. All maps have the names of subscriptions as their keys."""
 
-    def __init__(self, context: StoreContext, dispatchers: Mapping[str, Dispatcher]) -> None:
+    def __init__(
+        self, context: StoreContext, dispatchers: Mapping[str, Dispatcher], wakeups: WakeupIndex
+    ) -> None:
         self._context = context
         self._dispatchers = dispatchers
         """A live view of the running dispatchers. It is empty on a follower."""
@@ -60,7 +63,7 @@ class Progress:
         """The deliveries of dispatchers that were discarded for being idle, so that this resets no counter."""
         self._lags: dict[str, Lag] = {}
         """The cached counts of unprocessed events. Use `lag_of`, which brings one up to date."""
-        self.projections = ProjectionProgress(context, self.lag_of)
+        self.projections = ProjectionProgress(context, wakeups, self.lag_of)
         self._retries = Retries(context)
         self._recent_losses = RecentLosses(context)
 

@@ -1,18 +1,24 @@
 """Keeps the position that a projection's followers report in a subscription, and finds the projections that stall."""
 
-# The subscription is replicated, so a projection whose follower is dead is still known after a restart. The times of
-# progress are only in the leader's memory. A new leader starts them again, because followers could not report to it.
+# The subscription is replicated, so a projection whose follower is dead is still known after a restart. Followers
+# report within a second, but the subscription moves only once a minute, to spare the card. The times of progress are
+# only in the leader's memory. A new leader starts them again, because followers could not report to it.
 
 from __future__ import annotations
 
+import asyncio
+import logging
 from collections.abc import Callable
+from functools import partial
 from hashlib import sha256
-from typing import Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from shoal.base.findings import Finding, command, label
-from shoal.errors import InvalidRequest
+from shoal.errors import InvalidRequest, ShoalError
+from shoal.model.delivery.selectors import compile_selector
 from shoal.model.machine.commands import ReportProjection
 from shoal.model.machine.feature_levels import PROJECTIONS_REPORT, require_level
 from shoal.model.machine.subscriptions import (
@@ -20,71 +26,115 @@ from shoal.model.machine.subscriptions import (
     SubscriptionChange,
     SubscriptionDeleted,
     SubscriptionState,
-    is_news,
+    not_a_projection,
 )
 from shoal.model.reads.query import check_filter
-from shoal.model.reads.selection import canonical, filter_of
+from shoal.model.reads.selection import Selection, canonical, filter_of
 from shoal.store.common.projection_reports import NAME_RULE, PROJECTION_NAME, ProjectionReport
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.subscriptions.activity import STALLED_MS
 from shoal.store.subscriptions.findings import next_event_is_overdue
 from shoal.store.subscriptions.lag import Lag
+from shoal.store.subscriptions.projection_watch import ProjectionWatch
 from shoal.store.subscriptions.requests import COMMAND_BYTES, require_room
+from shoal.store.subscriptions.wakeup_index import WakeupIndex
 
+WRITE_EVERY_S: Final = 60
 _HASH_DIGITS: Final = 8
 
-
-class _Progress(NamedTuple):
-    """When a projection last advanced. `checked` is the furthest that any check has come at this checkpoint."""
-
-    at_ms: int
-    checkpoint: int
-    checked: int = 0
+_log = logging.getLogger("shoal.store")
 
 
 class ProjectionProgress:
-    """The followed projections of one store."""
+    """The followed projections of one store. All maps have the names of subscriptions as their keys."""
 
-    def __init__(self, context: StoreContext, lag_of: Callable[[SubscriptionState], Lag]) -> None:
+    def __init__(
+        self, context: StoreContext, wakeups: WakeupIndex, lag_of: Callable[[SubscriptionState], Lag]
+    ) -> None:
         self._context = context
+        self._wakeups = wakeups
         self._lag_of = lag_of
-        self._latest: dict[str, _Progress] = {}
+        self._watches: dict[str, ProjectionWatch] = {}
+        self._resting: dict[str, bool] = {}
+        """The subscriptions that have moved within the last minute, and whether a later position waits."""
         self.restart()
 
     def restart(self) -> None:
         """Give every projection `STALLED_MS` from now on."""
-        now_ms = self._context.now_ms()
-        known = self._context.memory.subscriptions.values() if self._context.is_open else ()
-        self._latest = {each.name: _Progress(now_ms, each.checkpoint) for each in known if each.is_projection}
+        for name in [*self._watches]:
+            self._forget(name)
+        for state in self._context.memory.subscriptions.values() if self._context.is_open else ():
+            self._watch(state)
 
     def changed(self, change: SubscriptionChange) -> None:
         """Follow a decided change of a subscription."""
         if isinstance(change, SubscriptionDeleted):
-            self._latest.pop(change.name, None)
-        elif (state := change.state).is_projection:
-            latest = self._latest.get(state.name)
-            if latest is None or latest.checkpoint != state.checkpoint:
-                self._latest[state.name] = _Progress(self._context.now_ms(), state.checkpoint)
+            self._forget(change.name)
+        else:
+            self._watch(change.state)
+
+    def _watch(self, state: SubscriptionState) -> None:
+        if not state.is_projection:
+            return
+        watch = self._forget(state.name) or ProjectionWatch(state, self._context.now_ms)
+        watch.selector = compile_selector(state.definition)
+        self._watches[state.name] = watch
+        self._wakeups.join(watch.selector.routes, watch)
+
+    def _forget(self, name: str) -> ProjectionWatch | None:
+        if (watch := self._watches.pop(name, None)) is not None:
+            self._wakeups.leave(watch.selector.routes, watch)
+        return watch
 
     async def report(self, projection: str, report: ProjectionReport) -> None:
-        """Store a report, unless it has no news. Raises InvalidRequest and AlreadyExists."""
+        """Take a follower's report. Raises InvalidRequest and AlreadyExists."""
         context = self._context
         require_level(context.leadership.feature_level, PROJECTIONS_REPORT, "a report of a projection")
         name = self._subscription_of(projection)
-        selection = canonical(check_filter(filter_of(report.selection), context.limits, "/selection"))
-        selector = msgspec.json.encode(selection)
-        if len(selector) > context.limits.selector_bytes:
-            raise InvalidRequest(
-                f"the selection has more than {context.limits.selector_bytes} bytes", pointer="/selection"
-            )
-        reporting = ReportProjection(context.name, name, selector, report.position, report.moved)
+        selector = self._selector_of(report.selection)
+        report = replace(report, position=min(report.position, context.memory.state.position))
         if (known := context.memory.subscriptions.get(name)) is None:
             require_room(context)
-        if known is None or not known.is_projection or is_news(known, reporting):
-            await context.submit(reporting, name, COMMAND_BYTES + len(selector))
-        # A follower that is restarted after each refusal repeats its check, which must not hide the stall.
-        if (latest := self._latest.get(name)) is not None and report.checked > latest.checked:
-            self._latest[name] = _Progress(context.now_ms(), latest.checkpoint, report.checked)
+        elif not known.is_projection:
+            raise not_a_projection(name)
+        elif not self._watches[name].take(report, selector):
+            return
+        # A hold on retention must cover a rebuild at once.
+        if known is None or report.position < known.checkpoint:
+            await self._write(name, selector, report.position)
+        else:
+            self._advance(name)
+
+    def _advance(self, name: str) -> None:
+        """Move the subscription to the latest reported position, now or at the end of its minute."""
+        context = self._context
+        if name in self._resting:
+            self._resting[name] = True
+            return
+        if name not in self._watches or not (context.is_open and context.leadership.serves):
+            return
+        state = context.memory.subscriptions[name]
+        watch = self._watches[name]
+        if (watch.position, watch.selection) != (state.checkpoint, state.definition.selector):
+            self._resting[name] = False
+            context.loop.call_later(WRITE_EVERY_S, lambda: self._resting.pop(name) and self._advance(name))
+            try:
+                self._write(name, watch.selection, watch.position).add_done_callback(partial(_check, name))
+            except ShoalError as error:
+                _warn(name, error)
+
+    def _write(self, name: str, selector: bytes, position: int) -> asyncio.Future[Any]:
+        reporting = ReportProjection(self._context.name, name, selector, position)
+        return self._context.submit(reporting, name, COMMAND_BYTES + len(selector))
+
+    def _selector_of(self, selection: Selection) -> bytes:
+        limits = self._context.limits
+        selector = msgspec.json.encode(canonical(check_filter(filter_of(selection), limits, "/selection")))
+        if len(selector) > limits.selector_bytes:
+            raise InvalidRequest(
+                f"the selection has more than {limits.selector_bytes} bytes", pointer="/selection"
+            )
+        return selector
 
     def _subscription_of(self, projection: str) -> str:
         if not PROJECTION_NAME.fullmatch(projection):
@@ -100,13 +150,19 @@ class ProjectionProgress:
         context = self._context
         name = state.name
 
-        def stands_still() -> bool:
-            return name in self._latest and context.now_ms() - self._latest[name].at_ms >= STALLED_MS
+        def is_long_ago(at_ms: int | None) -> bool:
+            return at_ms is not None and context.now_ms() - at_ms >= STALLED_MS
 
-        # A report may arrive while the event is read.
-        if not (
-            stands_still() and await next_event_is_overdue(context, self._lag_of(state)) and stands_still()
-        ):
+        if (watch := self._watches.get(name)) is None or not is_long_ago(watch.progress_ms):
+            return []
+        lag = self._lag_of(state)
+        # The reported position is further than the checkpoint if it could not be written.
+        lag.advance(watch.position, ())
+        is_overdue = await next_event_is_overdue(context, lag)
+        # Deletes or retention may take each waiting event away before it is old.
+        is_overdue |= lag.knows_next and is_long_ago(watch.arrival_ms)
+        # A report may have arrived while the event was read.
+        if not (is_overdue and is_long_ago(watch.progress_ms)):
             return []
         what = (
             f"{label(context.name, 'projection', name.removeprefix(PROJECTION_PREFIX))} has made no progress for more "
@@ -117,3 +173,14 @@ class ProjectionProgress:
             f"projection any more, run {command(context.name, 'subscription', 'delete', name)}"
         )
         return [Finding("subscription-stalled", "warning", what, remedy, name).in_store(context.name)]
+
+
+def _check(name: str, written: asyncio.Future[Any]) -> None:
+    if not written.cancelled() and (error := written.exception()) is not None:
+        _warn(name, error)
+
+
+def _warn(name: str, error: BaseException) -> None:
+    _log.warning(
+        "subscription %r stays behind its projection until a follower reports again: %s", name, error
+    )

@@ -104,7 +104,7 @@ class LocalSubscriptions(Subscriptions):
         self.outputs = OutputProgress(context, self._wakeups)
         self._extensions = LeaseExtensions(context.now_ms)
         self._dispatchers: dict[str, Dispatcher] = {}
-        self.progress = Progress(context, self._dispatchers)
+        self.progress = Progress(context, self._dispatchers, self._wakeups)
         self._waits = Waits(context, self._dispatchers, self.progress)
         self._closed = False
         self._drop_at = IDLE_DISPATCHERS

@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 from shoal.errors import BeginningRemoved, ConfigError, EventsLost, OtherHistory, OtherRevision, Timeout
 from shoal.model.reads.selection import added_types, canonical
 from shoal.store.api.projections.checkpoint import Checkpoint, Columns
-from shoal.store.api.projections.checks import Checks
+from shoal.store.api.projections.checks import Checks, replaced
 from shoal.store.api.projections.definition import Projection, log, require_projection
 from shoal.store.api.projections.reporter import Reporter
 from shoal.store.api.projections.runner import Runner
@@ -28,6 +28,9 @@ T = TypeVar("T")
 
 FIRST_LOG_MS: Final = 2_000
 LOG_EVERY_MS: Final = 5_000
+LOOK_EVERY_MS: Final = 5_000
+TURN_MS: Final = 30_000
+"""A call that waits for its turn looks at the checkpoint regularly, and goes ahead if that stands still this long."""
 RECOUNTS: Final = 3
 """How often a rebuild counts the events that other workers have applied since its count, before it overrules them."""
 
@@ -86,14 +89,20 @@ class CatchUp:
 
     async def _wait_for(self, turn: Turn) -> None:
         """Take the turn, and load the checkpoint. Meanwhile a follower reports the progress of the turn's holder."""
-        while True:
-            left_ms = self._deadline_ms - self._runner.clock.monotonic_ms()
-            has_turn = await self._runner.send(turn.take(min(left_ms, LOG_EVERY_MS)))
-            if not has_turn and left_ms <= LOG_EVERY_MS:
+        now_ms = self._runner.clock.monotonic_ms
+        moved_ms = now_ms()
+        # Turns only save work, so a holder that hangs in `apply` must not keep the others from taking over.
+        while now_ms() - moved_ms < TURN_MS:
+            left_ms = self._deadline_ms - now_ms()
+            has_turn = await self._runner.send(turn.take(min(left_ms, LOOK_EVERY_MS)))
+            if not has_turn and left_ms <= LOOK_EVERY_MS:
                 raise self._timeout()
+            before = self.saved
             await self._load()
             if has_turn:
                 return
+            if self.saved != before:
+                moved_ms = now_ms()
 
     async def _catch_up(self) -> None:
         has_begun = self._goal is not None
@@ -190,11 +199,17 @@ class CatchUp:
         """Take further types into the selection. Raises OtherRevision if the tables have passed an event of them."""
         saved = self.saved
         selection = self._empty.selection
-        if passed := await self._checks.first_passed(saved, added_types(saved.selection, selection)):
+        types = added_types(saved.selection, selection)
+        if passed := await self._checks.first_passed(saved, types):
             raise self._other_revision(
                 f"have passed the event {passed}, whose type they did not select. Leave that type out, or"
             )
-        await self._commit(Change(saved.as_read(), saved, (), saved._replace(selection=selection)))
+        if await self._commit(Change(saved.as_read(), saved, (), saved._replace(selection=selection))):
+            log.warning(
+                "projection %r also selects %s after position %d. The store has no earlier event of that kind, but "
+                "cannot tell whether a deleted stream had one",
+                *(self._projection.name, ", ".join(map(repr, types)), saved.position),
+            )
 
     async def _continue_after(self, error: OtherHistory) -> None:
         """Continue in a restored store. Raises OtherHistory unless the past of the tables is unchanged there."""
@@ -214,22 +229,24 @@ class CatchUp:
     async def _rebuild(self) -> None:
         """Empty the tables and apply the first batch, unless another worker does so first."""
         projection = self._projection
-        if self.saved.revision:
-            log.info(
-                "projection %r is rebuilding its tables, for revision %d",
-                projection.name,
-                projection.revision,
-            )
         whatever_position: Columns = {"revision": self.saved.revision}
+        source = Source(self._runner, projection, "" if self._discards else self.saved.history)
+        await source.require_nothing_lost()
         if self._discards:
-            await self._reset(Source(self._runner, projection, ""), whatever_position)
+            await self._reset(source, whatever_position)
             return
-        source = Source(self._runner, projection, self.saved.history)
         await source.require_same_past(self.saved)
         # A higher revision does not escape the check that the first build has yet to pass.
         replaces = self.saved.replaces if self.saved.revision else projection.replaces or ""
-        if replaces and not await self._check_replaced(replaces):
-            replaces = ""
+        if replaces:
+            others = await self._transact(self._tables.others)
+            await self._checks.require_replaceable(replaces, others)
+            if replaces not in others:
+                log.warning(
+                    "projection %r replaces %r, which has no tables in its database",
+                    projection.name,
+                    replaces,
+                )
         counted = Checkpoint()
         for recounts in range(RECOUNTS + 1):
             await self._checks.require_reproducible(source, self.saved, counted)
@@ -241,36 +258,16 @@ class CatchUp:
                 return
 
     async def _reset(self, source: Source, expected: Columns, replaces: str = "") -> None:
-        await source.require_nothing_lost()
         batch = await source.batch(0)
+        if self.saved.revision:
+            log.info(
+                "projection %r is rebuilding its tables, for revision %d",
+                self._projection.name,
+                self._empty.revision,
+            )
         start = self._empty._replace(history=source.history, replaces=replaces)
         if await self._apply(source, batch, start, expected, reset=True):
             self._goal = batch.head
-
-    async def _check_replaced(self, name: str, batch: Batch | None = None) -> bool:
-        """Check the tables that these replace, unless `batch` ends before their position. Returns whether it did."""
-        formers: dict[str, Checkpoint] = {}
-        # Those tables may be unfinished too, and then stand for the ones that they were to replace.
-        while name and name not in formers:
-            former = await self._transact(partial(self._tables.read, name))
-            if former is None or not former.revision:
-                break
-            formers[name] = former
-            name = former.replaces
-        if batch is None and not formers:
-            log.warning(
-                "projection %r replaces %r, which has no tables in its database, so nothing is checked",
-                self._projection.name,
-                name,
-            )
-            return False
-        if batch is not None and batch.next < min(
-            batch.head, max((each.position for each in formers.values()), default=0)
-        ):
-            return False
-        for each in formers.items():
-            await self._checks.require_replaceable(*each)
-        return True
 
     async def _apply(
         self, source: Source, batch: Batch, start: Checkpoint, expected: Columns, *, reset: bool = False
@@ -279,8 +276,12 @@ class CatchUp:
         position, epoch_us = await source.end_of(batch)
         end = start.counting(batch.events)._replace(position=position, epoch_us=epoch_us)
         # This comes after the batch was read, so it notices every stream that was deleted before the build met it.
-        if start.replaces and await self._check_replaced(start.replaces, batch):
-            end = end._replace(replaces="")
+        if start.replaces:
+            others = await self._transact(self._tables.others)
+            positions = [each.position for each in replaced(start.replaces, others).values()]
+            if batch.next >= min(batch.head, max(positions, default=0)):
+                await self._checks.require_replaceable(start.replaces, others)
+                end = end._replace(replaces="")
         is_made = await self._commit(Change(expected, start, batch.events, end, reset))
         if self.saved.continues(end):
             self._reached = max(self.saved.position, batch.next)
@@ -289,6 +290,7 @@ class CatchUp:
     async def _commit(self, change: Change) -> bool:
         before = self.saved
         reached = await self._transact(partial(self._tables.commit, before, change))
+        self._tables.waits.note_progress()
         if reached is not None:
             self._discards = False
         await self._load()
@@ -301,7 +303,7 @@ class CatchUp:
 
     async def _pace_check(self, position: int, end: int) -> None:
         if self._reporter is not None:
-            self._reporter.checked = position
+            self._reporter.see_check(position)
             await self._reporter.report()
         self._pace(f"has checked its events up to position {position} of {end}", is_checking=True)
 

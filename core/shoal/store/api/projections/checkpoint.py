@@ -91,19 +91,21 @@ class Checkpoint(NamedTuple):
         return {name: self.stored_text if name == "selection" else getattr(self, name) for name in _COLUMNS}
 
 
-def checkpoint_in(row: Mapping[str, Any] | Sequence[Any]) -> Checkpoint:
-    """Return the checkpoint in a row that `select` has found."""
-    columns = dict(row) if isinstance(row, Mapping) else dict(zip(_COLUMNS, row, strict=True))
+def checkpoint_in(row: Mapping[str, Any] | Sequence[Any]) -> tuple[str, Checkpoint]:
+    """Return the name and the checkpoint in a row that `select` has found."""
+    columns = dict(row) if isinstance(row, Mapping) else dict(zip(("name", *_COLUMNS), row, strict=True))
+    name = columns.pop("name")
     text = columns.pop("selection")
     further = asdict(msgspec.json.decode(text, type=_Further))
-    return Checkpoint(
+    return name, Checkpoint(
         selection=msgspec.json.decode(text, type=Selection), stored_text=text, **columns, **further
     )
 
 
-def select(name: str) -> str:
-    """Return the statement that reads a checkpoint."""
-    return f"SELECT {', '.join(_COLUMNS)} FROM shoal_projections WHERE name = {_literal(name)}"  # noqa: S608 - quoted
+def select(name: str | None) -> str:
+    """Return the statement that reads one checkpoint, or all."""
+    condition = "" if name is None else f" WHERE name = {_literal(name)}"
+    return f"SELECT name, {', '.join(_COLUMNS)} FROM shoal_projections{condition}"  # noqa: S608 - quoted
 
 
 def insert(name: str) -> str:

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
 from msgspec import structs
 
+from shoal.base.text import counted
 from shoal.errors import BeginningRemoved, OtherHistory
 from shoal.model.reads.selection import filter_of
 from shoal.store.api.projections.checkpoint import Checkpoint
 from shoal.store.api.projections.definition import Projection
 from shoal.store.api.projections.runner import Runner
-from shoal.store.api.projections.source import DISCARD, Source
+from shoal.store.api.projections.source import Source
 
 _BEGINNING = Checkpoint()
 
@@ -36,27 +37,42 @@ class Checks:
         self._pace = pace
 
     async def require_reproducible(
-        self, source: Source, saved: Checkpoint, counted: Checkpoint = _BEGINNING
+        self, source: Source, saved: Checkpoint, since: Checkpoint = _BEGINNING
     ) -> None:
-        """Raise BeginningRemoved if a rebuild would lose an event that the tables have gained since `counted`."""
-        if (missing := (await self._missing(source, saved, counted)).kept) > 0:
+        """Raise BeginningRemoved if a rebuild would lose an event that the tables have gained since `since`."""
+        if (missing := (await self._missing(source, saved, since)).kept) > 0:
             stays = f"stays at revision {saved.revision}, because its tables"
-            raise self._would_lose(stays, missing)
+            raise self._would_lose(stays, missing, f"run the code of revision {saved.revision} again")
 
-    async def require_replaceable(self, name: str, former: Checkpoint) -> None:
+    async def require_replaceable(self, name: str, others: Mapping[str, Checkpoint]) -> None:
         """Raise BeginningRemoved or OtherHistory if new tables would lose an event of the projection `name`."""
-        source = Source(self._runner, self._projection, former.history)
-        try:
+        for each, former in replaced(name, others).items():
             try:
-                await source.require_same_past(former)
-                missing = await self._missing(source, former, _BEGINNING)
+                missing = (await self._missing_in_any_history(former)).kept
             except OtherHistory as error:
-                missing = await self.require_taken_over(former, error)
+                if name not in others:
+                    continue  # Those tables may belong to another store.
+                error.add_note(f"The tables in question are those of {each!r}, which it replaces.")
+                raise
+            if missing > 0 and name in others:
+                raise self._would_lose(
+                    f"cannot replace {each!r}, whose tables", missing, f"keep using {each!r}"
+                )
+            if missing > 0:
+                refusal = (
+                    f"replaces {name!r}, which has no tables here. If {each!r} is meant, then its tables"
+                )
+                raise self._would_lose(
+                    refusal, missing, f"keep using {each!r}. If it is not, remove `replaces`"
+                )
+
+    async def _missing_in_any_history(self, saved: Checkpoint) -> _Missing:
+        source = Source(self._runner, self._projection, saved.history)
+        try:
+            await source.require_same_past(saved)
+            return await self._missing(source, saved, _BEGINNING)
         except OtherHistory as error:
-            error.add_note(f"The tables in question are those of {name!r}, which it replaces.")
-            raise
-        if missing.kept > 0:
-            raise self._would_lose(f"cannot replace {name!r}, whose tables", missing.kept)
+            return await self.require_taken_over(saved, error)
 
     async def require_taken_over(self, saved: Checkpoint, error: OtherHistory) -> _Missing:
         """Raise OtherHistory unless the past of the tables is unchanged in the history that `error` has found."""
@@ -66,15 +82,16 @@ class Checks:
         if saved.position > error.shared_through:
             reason = (
                 f"the store was restored from a backup that ends at position {error.shared_through}, but its tables "
-                f"have reached {saved.position}. Restore a later backup of the store, or an earlier one of the tables"
+                f"have reached {saved.position}. Restore a later backup before anything is appended here, or an "
+                "earlier backup of the tables"
             )
             raise source.refusal(error, reason)
         await source.require_same_past(saved)
         missing = await self._missing(source, saved, _BEGINNING)
         if returned := -sum(each for each in missing if each < 0):
             reason = (
-                f"the restore has brought back {returned} events that its tables lack. If you have deleted their "
-                "streams since the backup, delete them again"
+                f"the restore has brought back {counted(returned, 'event')} that its tables lack. If you have "
+                "deleted their streams since the backup, delete them again"
             )
             raise source.refusal(error, reason)
         return missing
@@ -93,9 +110,9 @@ class Checks:
             after = batch.next
         return None
 
-    async def _missing(self, source: Source, saved: Checkpoint, counted: Checkpoint) -> _Missing:
-        stored = saved._replace(events=counted.events, forgettable=counted.forgettable)
-        async for page in source.pages(filter_of(saved.selection), counted.position, saved.position):
+    async def _missing(self, source: Source, saved: Checkpoint, since: Checkpoint) -> _Missing:
+        stored = saved._replace(events=since.events, forgettable=since.forgettable)
+        async for page in source.pages(filter_of(saved.selection), since.position, saved.position):
             stored = stored.counting(
                 [event for event in page.events if event.position <= saved.position and not event.lost]
             )
@@ -104,11 +121,26 @@ class Checks:
         forgettable = saved.forgettable - stored.forgettable
         return _Missing(saved.events - stored.events - forgettable, forgettable)
 
-    def _would_lose(self, refusal: str, missing: int) -> BeginningRemoved:
+    def _would_lose(self, refusal: str, missing: int, remedy: str) -> BeginningRemoved:
         return BeginningRemoved(
             "",
             0,
-            f"projection {self._projection.name!r} {refusal} include {missing} events that were deleted or removed. "
-            f"{DISCARD}. If retention or scavenging has removed them, the projection needs allow_removed=True for "
-            "that. Later rebuilds can lose the streams that `may_forget` has named from that build on",
+            f"projection {self._projection.name!r} {refusal} include {counted(missing, 'event')} that the store has "
+            f"deleted or removed. To keep those rows, {remedy}. To give them up, call "
+            "project(..., discard_tables=True) once, with allow_removed=True if retention or scavenging has removed "
+            "them. If such streams are meant to go, name them in `may_forget` before that call, and they will stop no "
+            "later rebuild",
         )
+
+
+def replaced(name: str, others: Mapping[str, Checkpoint]) -> Mapping[str, Checkpoint]:
+    """Return the checkpoints of the tables whose events the replacement of `name` must have."""
+    # The name is missing in a new database, but also if it is misspelled. Then it may stand for any other projection.
+    if name not in others:
+        return others
+    found: dict[str, Checkpoint] = {}
+    # Unfinished tables also stand for those that they were to replace.
+    while name in others and name not in found:
+        found[name] = others[name]
+        name = others[name].replaces
+    return found

@@ -22,7 +22,8 @@ TIMEOUT_MS: Final = 30_000
 NOT_ASYNC: Final = "give a function without `async`. An async store calls it in a thread"
 BLOCKING_DRIVER: Final = (
     "a projection cannot use an async database session. Give it a blocking one, such as `Session.begin` of a second "
-    "SQLAlchemy engine from `create_engine`. An async store calls it in a thread"
+    "SQLAlchemy engine from `create_engine`, whose URL names a blocking driver. "
+    "An async store calls it in a thread"
 )
 
 log: Final = logging.getLogger("shoal.projections")

@@ -69,7 +69,9 @@ async def _follow_one_tail(
     try:
         while reached - woken_at < _FAR_BEHIND:
             failures.report_recovery()
-            woken_at = await runner.send(_next_after(tail, reached))
+            woken_at = await runner.send(
+                _next_after(tail, reached, min(POLL_S, reporter.seconds_to_report()))
+            )
             reached = await catch_up().run()
             failures.count = 0
     except OtherHistory:
@@ -79,10 +81,10 @@ async def _follow_one_tail(
         await runner.send(tail.aclose())
 
 
-async def _next_after(tail: Tail, position: int) -> int:
-    """Wait for an event after `position`, and return its position, or the same one once a poll is due."""
+async def _next_after(tail: Tail, position: int, wait_s: float) -> int:
+    """Wait for an event after `position`, and return its position, or the same one after `wait_s`."""
     with suppress(TimeoutError):
-        async with asyncio.timeout(POLL_S):
+        async with asyncio.timeout(wait_s):
             async for event in tail:
                 if event.position > position:
                     return event.position

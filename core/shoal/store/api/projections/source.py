@@ -21,7 +21,7 @@ SEARCH_PAGE: Final = 5_000
 """The checks before a rebuild hold no lock in the database, so they can take larger pages, which are faster."""
 REFETCHED_BYTES: Final = 16 * 1024
 """Each call fetches the event at the checkpoint again, to see that it is the same, unless it is larger than this."""
-DISCARD: Final = "To build them from what the store has now, call project(..., discard_tables=True) once"
+_DISCARD: Final = "To build them from what the store has now, call project(..., discard_tables=True) once"
 _ALLOW: Final = "If the remaining events are enough, give the projection allow_removed=True"
 
 
@@ -96,12 +96,20 @@ class Source:
         """Raise OtherHistory if the store lacks the checkpoint's position, or has another event there."""
         # A disk that goes back in time keeps its history id, unless a member or a backup shows what it has lost.
         found = await self._event_at(saved.position) if saved.epoch_us else None
-        if found is not None and found.epoch_us != saved.epoch_us:
+        if found is not None and found.lost and found.epoch_us != saved.epoch_us:
+            if not self._projection.allow_removed:
+                reason = (
+                    f"damage has destroyed the event at the position of its tables, {saved.position}, so nothing shows "
+                    "that the store has not gone back in time. Run `shoal salvage` with a backup that has the event. "
+                    "To continue without that check, give the projection allow_removed=True until its next event"
+                )
+                raise OtherHistory(self.history, self.history, self._stops(reason))
+        elif found is not None and found.epoch_us != saved.epoch_us:
             raise self._went_back(f"has another event at their position, {saved.position}")
 
     def refusal(self, error: OtherHistory, reason: str) -> OtherHistory:
         """Return `error` with the reason why the tables cannot continue in the store's present history."""
-        detail = self._stops(f"{reason}. {DISCARD}")
+        detail = self._stops(f"{reason}. {_DISCARD}")
         return OtherHistory(error.expected_history, error.actual_history, detail, error.shared_through)
 
     async def _event_at(self, position: int) -> Event | None:
@@ -162,8 +170,8 @@ class Source:
                 page = await self._send(read)
         except OtherHistory as error:
             reason = (
-                "the store was restored, recovered or replaced, and may lack events of its tables. Tables can continue "
-                "only after a restore, and only if a later release than 0.9 has made the backup"
+                "the store was restored, recovered or replaced, and may lack events of its tables. They can continue "
+                "only in the restored backup of the store that they last read, if a release after 0.9 has made it"
             )
             raise self.refusal(error, reason) from error
         except InvalidRequest as error:
@@ -178,7 +186,7 @@ class Source:
         return self._went_back(f"ends at position {head}, before their position")
 
     def _went_back(self, sign: str) -> OtherHistory:
-        reason = f"the store has gone back in time, and may lack events of its tables: it {sign}. {DISCARD}"
+        reason = f"the store has gone back in time, and may lack events of its tables: it {sign}. {_DISCARD}"
         return OtherHistory(self.history, self.history, self._stops(reason))
 
     def _stops(self, reason: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from inspect import iscoroutine
+from inspect import isawaitable, iscoroutine
 from typing import Any, Final, NamedTuple
 
 from shoal.base.clock import Clock
@@ -20,8 +20,9 @@ from shoal.store.api.projections.checkpoint import (
     update,
 )
 from shoal.store.api.projections.definition import BLOCKING_DRIVER, NOT_ASYNC, Projection
+from shoal.store.api.projections.driver_errors import is_locked, lacks_checkpoints, needs_event_loop
 from shoal.store.api.projections.source import timestamp_of
-from shoal.store.api.projections.waits import WAIT_MS, Waits, causes, has_code, is_locked
+from shoal.store.api.projections.waits import WAIT_MS, Waits
 from shoal.types import Event
 
 BATCH_MS: Final = 5_000
@@ -32,7 +33,6 @@ _FAILED_AT_END: Final = (
     "constraint checks only now. If the error names a savepoint or an aborted transaction, `reset` or `apply` ended "
     "it. They must not hide an error of the database, roll back, or commit, as `executescript` and `with database:` do"
 )
-_UNDEFINED_TABLE: Final = "42P01"
 
 
 class Change(NamedTuple):
@@ -55,22 +55,25 @@ class Tables:
 
     def load(self) -> Checkpoint:
         """Return the checkpoint, and first create it if it is missing."""
-        name = self._projection.name
-        if (saved := self.read(name)) is not None:
+        if (saved := self._read()) is not None:
             return saved
         with _unless_another_was_faster(self._has_table):
             if not self._has_table():
                 self._run(CREATE_TABLE)
-        with _unless_another_was_faster(lambda: self.read(name) is not None):
+        with _unless_another_was_faster(lambda: self._read() is not None):
             if self._has_table():
-                self._run(insert(name))
-        if (saved := self.read(name)) is None:
+                self._run(insert(self._projection.name))
+        if (saved := self._read()) is None:
             raise ConfigError("transaction", MUST_COMMIT)
         return saved
 
-    def read(self, name: str) -> Checkpoint | None:
-        """Return the checkpoint of any projection in this database, if it has one."""
-        return checkpoint_in(rows[0]) if (rows := self._rows(name)) else None
+    def others(self) -> dict[str, Checkpoint]:
+        """Return the checkpoints of the other projections that have tables in this database."""
+        found = map(checkpoint_in, self._rows(None) or ())
+        return {name: each for name, each in found if each.revision and name != self._projection.name}
+
+    def _read(self) -> Checkpoint | None:
+        return checkpoint_in(rows[0])[1] if (rows := self._rows(self._projection.name)) else None
 
     def commit(self, saved: Checkpoint, change: Change) -> Checkpoint | None:
         """Try to make a change to the tables at `saved`. Returns the new checkpoint, or None if another came first."""
@@ -92,12 +95,14 @@ class Tables:
 
     def _open(self, stack: ExitStack) -> Any:
         """Begin a transaction that ends with `stack`."""
-        token = WAIT_MS.set(self.waits.wait_ms)
+        token = WAIT_MS.set(self.waits.own_wait_ms)
         try:
             transaction = self._projection.transaction()
             _require_done("transaction", transaction, BLOCKING_DRIVER)
-            if hasattr(transaction, "__aenter__") and not hasattr(transaction, "__enter__"):
-                raise ConfigError("transaction", BLOCKING_DRIVER)
+            if not hasattr(transaction, "__enter__"):
+                raise ConfigError(
+                    "transaction", f"it must return a context manager for `with`, and {BLOCKING_DRIVER}"
+                )
             return stack.enter_context(transaction)
         finally:
             WAIT_MS.reset(token)
@@ -105,6 +110,8 @@ class Tables:
     def _execute(self, database: Any, sql: str) -> Any:
         cursor = self._projection.execute(database, sql)
         _require_done("transaction", cursor, BLOCKING_DRIVER)
+        if isawaitable(cursor):
+            raise ConfigError("transaction", BLOCKING_DRIVER)
         return cursor
 
     def _claim(self, database: Any, change: Change) -> bool:
@@ -124,19 +131,22 @@ class Tables:
     def _apply(self, database: Any, change: Change) -> Checkpoint:
         """Apply the events, or as many appends as `BATCH_MS` allows. Returns the checkpoint after them."""
         projection = self._projection
+        execute = partial(self._execute, database)
         # This savepoint is gone if the program's code ends the transaction. SQLite would commit at releasing the outer.
-        self._execute(database, "SAVEPOINT shoal_applying")
+        execute("SAVEPOINT shoal_applying")
         if change.reset:
+            self.waits.limit_reset(execute)
             with self._noting("`reset` failed"):
                 _require_done("reset", projection.reset(database))
-        now_ms = self._clock.monotonic_ms
-        until_ms = now_ms() + BATCH_MS
+        until_ms = self._clock.monotonic_ms() + BATCH_MS
         events = change.events
         try:
             for count, event in enumerate(events):
-                if count and event.epoch_us != (last := events[count - 1]).epoch_us and now_ms() >= until_ms:
+                now_ms = self._clock.monotonic_ms()
+                if now_ms >= until_ms and count and event.epoch_us != (last := events[count - 1]).epoch_us:
                     partly = change.start.counting(events[:count])
                     return partly._replace(position=last.position, epoch_us=timestamp_of(last))
+                self.waits.limit_apply(execute, now_ms)
                 _require_done("apply", projection.apply(database, event))
         except Exception as error:
             place = f"{event.stream_id}@{event.version}"
@@ -156,17 +166,18 @@ class Tables:
     def _has_table(self) -> bool:
         return self._rows(self._projection.name) is not None
 
-    def _rows(self, name: str) -> list[Any] | None:
-        """Return a projection's row in a list, or None if the table is missing."""
+    def _rows(self, name: str | None) -> list[Any] | None:
+        """Return the rows of one projection or of all, or None if the table is missing."""
         try:
             with ExitStack() as stack:
                 execute = partial(self._execute, self._open(stack))
                 with self.waits.limiting(execute):
                     return [*execute(select(name)).fetchall()]
         except Exception as error:
-            in_sqlite = any("no such table: shoal_projections" in str(each) for each in causes(error))
-            if in_sqlite or has_code(error, _UNDEFINED_TABLE):
+            if lacks_checkpoints(error):
                 return None
+            if needs_event_loop(error):
+                raise ConfigError("transaction", BLOCKING_DRIVER) from error
             raise
 
     @contextmanager
