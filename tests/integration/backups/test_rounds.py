@@ -18,7 +18,7 @@ from shoal.storage.backups.round_file import decode_round, encode_round, histori
 from shoal.storage.journal.tail import Tail
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.backup_directories import content_of, one_round
-from tests.support.fixtures.nodes import events, everything, opened, small
+from tests.support.fixtures.nodes import events, everything, opened, settle, small
 
 
 async def test_a_round_ends_with_the_last_committed_entry(tmp_path: Path) -> None:
@@ -74,3 +74,17 @@ def test_any_end_of_a_round_with_the_right_digest_is_read(parts) -> None:
     content = encode_round("0" * 16, [(Kind.NO_OP, 1, 1, b"")])
     content = content[: content.index(b"SMEMBERS")] + b"".join(parts)
     assert all(len(each) == 16 for each in histories_in(content + sha256(content).digest()).values())
+
+
+async def test_a_round_states_the_history_of_each_present_store_and_each_that_it_creates(
+    tmp_path: Path,
+) -> None:
+    (disk := tmp_path / "disk").mkdir()
+    async with opened(small(tmp_path / "data")) as node:
+        await one_round(node, disk)
+        histories = {node.store("main").history, (await node.create_store("brief")).history}
+        await node.drop_store("brief")
+        await settle(node)
+        await one_round(node, disk)
+    (content,) = await asyncio.to_thread(lambda: [each.read_bytes() for each in disk.rglob("*-round-*")])
+    assert {*histories_in(content).values()} == histories

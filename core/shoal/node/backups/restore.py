@@ -208,7 +208,7 @@ def changing(layout: DataLayout, identity: Identity, dependencies: Dependencies)
 def _records(
     rounds: Sequence[Path], histories: dict[int, str], progress: Callable[[int], None]
 ) -> Iterator[Record]:
-    """Yield the entries of the rounds, and add the history ids of the stores that they create to `histories`."""
+    """Yield the entries of the rounds, and add the history ids that they state to `histories`."""
     for path in rounds:
         content = path.read_bytes()
         yield from decode_round(content, str(path)).records

@@ -161,8 +161,9 @@ class NodeSource:
 
         # On JetStream the journal is written late, so it must first catch up with the applied entries.
         self._node.engine.write_ahead()
+        stores = dict(self._node.engine.created).values()  # The writer thread may change the original.
         try:
-            return changes_after(cursor, self._journal, self._tail, applied, history_of)
+            return changes_after(cursor, self._journal, self._tail, applied, history_of, stores)
         except FileNotFoundError:
             return Changes("gone")
         except (SegmentError, OSError) as error:

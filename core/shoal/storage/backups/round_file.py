@@ -3,7 +3,7 @@
     "SHOALRND", history           8 bytes, 16 hexadecimal digits
     "SBLK", length, sum, block    4 bytes, u32, 8 bytes of the block's SHA-256, LZ4 of a msgpack list of entries
     ...
-    "SHISTORY", index, history    8 bytes, u64, 16 hexadecimal digits: the history id of a store that an entry created
+    "SHISTORY", index, history    8 bytes, u64, 16 hexadecimal digits: the history id of the store of that entry
     ...
     "SMEMBERS", number            8 bytes, u32: how many members the cluster had after the last entry
     digest                        32 bytes: SHA-256 of everything before
@@ -90,7 +90,7 @@ def members_in(content: bytes) -> int:
 
 
 def histories_in(content: bytes) -> dict[int, str]:
-    """Map each entry of an intact round that created a store to that store's history id."""
+    """Return the history ids that an intact round states, by the index of the entry that created the store."""
     at = _HEAD_BYTES
     while content.startswith(_BLOCK_MAGIC, at):
         at += _BLOCK.size + _BLOCK.unpack_from(content, at)[1]
