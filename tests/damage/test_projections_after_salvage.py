@@ -61,7 +61,10 @@ async def test_tables_that_have_passed_a_placeholder_keep_its_event_and_are_not_
         for allow_removed in (False, True):
             following = replace(projection, allow_removed=allow_removed)
             for build in (replace(following, revision=2), replace(following, name="next", replaces="ledger")):
-                await assert_refused(store, build, "include 1 events", BeginningRemoved)
+                refusal = (
+                    ("include 1 event ", BeginningRemoved) if allow_removed else ("a backup", EventsLost)
+                )
+                await assert_refused(store, build, *refusal)
 
 
 async def test_tables_that_have_yet_to_pass_a_placeholder_stop_before_it(old):
@@ -74,7 +77,7 @@ async def test_tables_that_have_yet_to_pass_a_placeholder_stop_before_it(old):
         await assert_refused(store, projection, "version 2 of stream 'account-ada' was lost", EventsLost)
 
 
-async def test_tables_whose_last_event_has_become_a_placeholder_are_refused(old):
+async def test_tables_whose_last_event_has_become_a_placeholder_are_refused_until_they_allow_that(old):
     async with opened(small(old)) as node:
         for cents in (1, DOOMED):
             node.dependencies.clock.advance(1_000)
@@ -85,7 +88,9 @@ async def test_tables_whose_last_event_has_become_a_placeholder_are_refused(old)
     new, has_new_history = await salvaged(old)
     assert not has_new_history
     async with shoal.open(data_dir=new) as store:
-        await assert_refused(store, projection, "has another event at their position")
+        await assert_refused(store, projection, r"damage has destroyed.*allow_removed=True until")
+        await assert_continues(store, replace(projection, allow_removed=True), [1, 2])
+        await assert_continues(store, projection, [1, 2, 3])
 
 
 async def test_tables_continue_if_a_backup_has_given_the_event_back(old, tmp_path):

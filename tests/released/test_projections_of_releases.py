@@ -204,7 +204,7 @@ async def test_a_follower_warns_once_of_an_older_node_and_reports_once_the_level
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(reporter, "REPORT_EVERY_MS", 0)
+    monkeypatch.setattr(reporter, "REPEAT_MS", 0)
     applied: list[int] = []
 
     async def subscriptions_after_an_event() -> list[str]:
@@ -257,7 +257,7 @@ async def test_tables_do_not_continue_from_a_backup_that_states_no_history(
         await command("backup", tmp_path / into, "--url", url)
     await command("restore", tmp_path / into, "--data-dir", tmp_path / "moved")
     async with shoal.open(data_dir=tmp_path / "moved") as store:
-        await assert_refused(store, projection, r"only if a later release than 0\.9 has made the backup")
+        await assert_refused(store, projection, r"if a release after 0\.9 has made it")
 
 
 @pytest.mark.slow

@@ -28,7 +28,7 @@ async def test_a_round_ends_with_the_last_committed_entry(tmp_path: Path) -> Non
         for _ in range(3):
             await node.store("main").streams.append("s", ANY_VERSION, events(1))
         found = await asyncio.to_thread(
-            changes_after, Cursor("0" * 16, start), journal, Tail(journal), start + 1, str
+            changes_after, Cursor("0" * 16, start), journal, Tail(journal), start + 1, str, ()
         )
     assert [each.index for each in decode_round(found.content, "it").records] == [start + 1]
     assert not found.has_more

@@ -235,7 +235,7 @@ async def test_the_first_call_after_a_move_may_build_without_the_streams_that_ma
 async def test_a_move_does_not_let_a_build_lose_a_deleted_stream(site, change):
     applied = await with_a_past(site.store, projection := ledger())
     await site.move()
-    await assert_refused(site.store, changed(projection, change), "were deleted", BeginningRemoved)
+    await assert_refused(site.store, changed(projection, change), "has deleted", BeginningRemoved)
     await assert_continues(site.store, projection, applied)
 
 
@@ -304,4 +304,4 @@ async def test_an_import_of_the_same_events_is_no_restore(site, tmp_path):
     async with running_node(tmp_path / "other") as node, shoal.connect(node.url) as store:
         await command("import", tmp_path / "all.jsonl", "--url", node.url)
         assert [event.position for event in await store.streams.read_all()] == await seen(projection)
-        await assert_refused(store, projection, "only after a restore")
+        await assert_refused(store, projection, "only in the restored backup")
