@@ -43,6 +43,10 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
         yield made
 
 
+def history_of(served: Served) -> str:
+    return served.service.context.node.store("main").history
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize("route", STORE_ROUTES, ids=lambda route: f"{route.method} {route.path}")
 async def test_every_response_names_the_history_and_every_route_refuses_another(
@@ -52,13 +56,13 @@ async def test_every_response_names_the_history_and_every_route_refuses_another(
     node = served.http
     served.subscriptions.events = []
     response = await node.call(route.method, path_of(route), headers={"Accept": "application/json"})
-    assert response.headers[HISTORY] == "memory"
+    assert response.headers[HISTORY] == history_of(served)
     refused = await node.call(route.method, path_of(route), headers={HISTORY: "before"})
     assert refused.status == 409
     if route.method != "HEAD":
         assert refused.code == "other-history"
         problem = refused.json
-        assert (problem["expected_history"], problem["actual_history"]) == ("before", "memory")
+        assert (problem["expected_history"], problem["actual_history"]) == ("before", history_of(served))
 
 
 @pytest.mark.parametrize("path", ["/v1/events", "/v1/subscriptions/s/parked", "/v1/subscriptions/s/events"])
@@ -66,16 +70,16 @@ async def test_the_history_can_be_given_in_the_query(served: Served, path: str) 
     headers = {"Accept": "text/event-stream, application/json"}
     refused = await served.http.call("GET", f"{path}?history=before", headers=headers)
     assert (refused.status, refused.code) == (409, "other-history")
-    headers[HISTORY] = "memory"
+    headers[HISTORY] = history_of(served)
     refused = await served.http.call("GET", f"{path}?history=before", headers=headers)
     assert refused.code == "other-history"
 
 
 async def test_live_responses_name_the_history(served: Served) -> None:
     for path in ("/v1/events", "/v1/streams/orders", "/v1/subscriptions/s/events"):
-        url, headers = served.http.url + path, {"Accept": "text/event-stream", HISTORY: "memory"}
+        url, headers = served.http.url + path, {"Accept": "text/event-stream", HISTORY: history_of(served)}
         async with served.http.session.get(url, headers=headers) as response:
-            assert (response.status, response.headers[HISTORY]) == (200, "memory")
+            assert (response.status, response.headers[HISTORY]) == (200, history_of(served))
 
 
 async def test_a_tail_ends_when_its_store_begins_another_history(served: Served) -> None:

@@ -158,7 +158,7 @@ async def test_every_get_route_supports_head_without_side_effects(served: Served
         head = await node.call("HEAD", path, headers={"Accept": "text/event-stream"})
         assert (head.status, head.body) == (200, b"")
         assert head.headers["Content-Type"].startswith("text/event-stream")
-        assert head.headers[HISTORY] == "memory"
+        assert head.headers[HISTORY] == served.service.context.node.store("main").history
     assert [call for call in served.subscriptions.calls if call[0] == "push"] == []
 
 

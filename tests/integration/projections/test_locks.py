@@ -257,6 +257,8 @@ async def sessions():
     ids=["context manager", "coroutine", "within a blocking one", "generator"],
 )
 async def test_an_async_session_is_refused_with_the_remedy(store, transaction):
+    with pytest.raises(ConfigError, match="cannot use an async database session"):
+        ledger(AsyncSession())
     for call in (store.project, store.follow):
         with pytest.raises(ConfigError, match="cannot use an async database session"):
             await call(ledger(transaction))

@@ -13,11 +13,11 @@ from shoal.types import MAX_VERSION
 PROJECTION_NAME: Final = re.compile(r"[\w.-]{1,128}", re.ASCII)
 NAME_RULE: Final = "use 1 to 128 letters, digits, `_`, `.` and `-`"
 
-_Position = Annotated[int, msgspec.Meta(ge=0, le=MAX_VERSION)]
+_Number = Annotated[int, msgspec.Meta(ge=0, le=MAX_VERSION)]
 
 
 class ProjectionReport(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The tables are complete up to `position`.
+    """The tables of `revision` are complete up to `position`.
 
     The node takes over a lower position, as in a rebuild, or another selection only if the report `is_new`, which means
     that it does not repeat the follower's last one. `checked` is the position that a check of the tables' events has
@@ -25,6 +25,7 @@ class ProjectionReport(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     selection: Selection
-    position: _Position = 0
+    revision: _Number = 0
+    position: _Number = 0
     is_new: bool = False
-    checked: _Position = 0
+    checked: _Number = 0

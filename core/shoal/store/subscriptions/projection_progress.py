@@ -93,14 +93,15 @@ class ProjectionProgress:
         name = self._subscription_of(projection)
         selector = self._selector_of(report.selection)
         report = replace(report, position=min(report.position, context.memory.state.position))
-        if (known := context.memory.subscriptions.get(name)) is None:
+        if name not in context.memory.subscriptions:
             require_room(context)
-        elif not known.is_projection:
+            await self._write(name, selector, report.position)
+        if (known := context.memory.subscriptions.get(name)) is not None and not known.is_projection:
             raise not_a_projection(name)
-        elif not self._watches[name].take(report, selector):
+        if known is None or not self._watches[name].take(report, selector):
             return
         # A hold on retention must cover a rebuild at once.
-        if known is None or report.position < known.checkpoint:
+        if report.position < known.checkpoint:
             await self._write(name, selector, report.position)
         else:
             self._advance(name)

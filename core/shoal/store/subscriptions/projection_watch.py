@@ -23,7 +23,8 @@ class ProjectionWatch:
         self.position = state.checkpoint
         self.selection = state.definition.selector
         """With `position`, what the subscription will have after its next write."""
-        self._recent = deque([self.position], _RECENT_POSITIONS)
+        self._recent = deque[tuple[int, int]](maxlen=_RECENT_POSITIONS)
+        """The revisions and positions of the latest progress."""
         self._checked = 0
         self.progress_ms = now_ms()
         self.arrival_ms: int | None = None
@@ -43,8 +44,8 @@ class ProjectionWatch:
             self.position = report.position
         if report.is_new:
             self.selection = selection
-        if self.position not in self._recent:
-            self._recent.append(self.position)
+        if counts and (place := (report.revision, report.position)) not in self._recent:
+            self._recent.append(place)
         elif report.checked <= self._checked:
             return counts
         self._checked = report.checked

@@ -295,7 +295,7 @@ class CatchUp:
             self._discards = False
         await self._load()
         # A batch can vanish once because another worker has just discarded the tables.
-        is_undone = reached is not None and self.saved == before != reached
+        is_undone = reached is not None and self.saved == before and before.as_read() != reached.columns()
         if is_undone and self._was_undone:
             raise ConfigError("transaction", MUST_COMMIT)
         self._was_undone = is_undone
@@ -321,8 +321,8 @@ class CatchUp:
         name = self._projection.name
         if is_checking or self._must_rebuild():
             return Timeout(
-                f"projection {name!r} has not finished the check of its events: run `follow`, or call `project` with "
-                "timeout_ms=None, as when the program starts"
+                f"projection {name!r} has not finished the checks before its tables change: run `follow`, or call "
+                "`project` with timeout_ms=None, as when the program starts"
             )
         return Timeout(
             f"projection {name!r} is still catching up, at position {self._reached}: its progress is kept, so call "

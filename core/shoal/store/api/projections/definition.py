@@ -87,6 +87,8 @@ class Projection(Generic[D]):
                 "leave out `since` and `until`, because times can be corrected. Test them in `apply`",
             )
         object.__setattr__(self, "selection", selection)
+        if hasattr(self.transaction, "__aenter__") and not callable(self.transaction):
+            raise ConfigError("transaction", BLOCKING_DRIVER)
         # The connections of some drivers can be called too.
         if hasattr(self.transaction, "commit") or not callable(self.transaction):
             raise ConfigError("transaction", 'give a function that opens one, such as sqlite("orders.db")')

@@ -63,7 +63,9 @@ class Reporter:
         seen = self._seen if self._seen is not None and is_known else Checkpoint()
         self._rest_ms = now_ms + (NEWS_EVERY_MS if seen.position else 0)
         selection = seen.selection if seen.revision else self._selection
-        report = ProjectionReport(selection, seen.position, self._is_new and is_known, self._checked)
+        report = ProjectionReport(
+            selection, seen.revision, seen.position, self._is_new and is_known, self._checked
+        )
         try:
             await runner.send(runner.store._report_projection(self._name, report, seen.history))  # noqa: SLF001 - no call for programs
         except OtherHistory:
