@@ -186,15 +186,16 @@ async def test_a_long_check_and_a_slow_build_are_progress(site, monkeypatch):
     found, built = [], []
 
     async def slowly(call):
+        result = await call
         site.clock.advance(MINUTE_MS // 2)
-        found.extend(await site.findings())
-        return await call
+        # The search for findings uses `wait_for`, which can swallow the follower's cancellation.
+        found.extend(await asyncio.shield(site.findings()))
+        return result
 
     def slow(database, event):
         built.append(site.clock.advance(2 * MINUTE_MS))
         apply(database, event)
 
-    site.store.subscriptions.progress.projections.restart()
     async with site.following(new := replace(old, revision=2, apply=slow), slowly):
         await eventually(lambda: seen(new), equal_to([*range(1, stored[-1] + 2)]))
         await eventually(lambda: len(built), equal_to(stored[-1] + 1))
