@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from dataclasses import replace
 
 import pytest
@@ -114,18 +113,6 @@ async def test_the_old_tables_say_what_the_new_ones_may_lose(store, may_forget):
     await store.project(new, discard_tables=not may_forget)
     await store.project(new)
     assert await rows(new) == stays
-
-
-@pytest.mark.parametrize("number", range(3, 11))
-async def test_a_delete_at_any_step_of_a_short_build_is_refused_or_comes_too_late(store, number):
-    stored = await book(store, "account-bob") + await book(store)
-    await store.project(old := ledger())
-    new = beside(
-        old, transaction=interrupted(old.transaction, number, lambda: store.streams.delete("account-bob"))
-    )
-    with suppress(BeginningRemoved):
-        await store.project(new)
-        assert await rows(beside(old)) == stored
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 
 import pytest
@@ -12,8 +12,9 @@ import pytest
 import shoal
 from shoal import EventFilter, Query, QueryItem
 from shoal.base.futures import cancel_and_wait
-from shoal.errors import BeginningRemoved, InvalidRequest
+from shoal.errors import BeginningRemoved, InvalidRequest, Timeout
 from shoal.store.api.projections import following, reporter, source
+from shoal.store.api.projections.catch_up import CatchUp
 from shoal.store.api.projections.runner import Runner
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
@@ -178,7 +179,7 @@ async def test_stalled_followers_with_a_database_each_do_not_hide_each_other(sit
 
 async def test_a_long_check_and_a_slow_build_are_progress(site, monkeypatch):
     monkeypatch.setattr(source, "SEARCH_PAGE", 1)
-    for _ in range(12):
+    for _ in range(20):
         stored = await book(site.store)
     async with site.following(old := ledger()):
         pass
@@ -186,11 +187,11 @@ async def test_a_long_check_and_a_slow_build_are_progress(site, monkeypatch):
     found, built = [], []
 
     async def slowly(call):
-        result = await call
-        site.clock.advance(MINUTE_MS // 2)
-        # The search for findings uses `wait_for`, which can swallow the follower's cancellation.
-        found.extend(await asyncio.shield(site.findings()))
-        return result
+        with closing(call):
+            site.clock.advance(MINUTE_MS // 3)
+            # The search for findings uses `wait_for`, which can swallow the follower's cancellation.
+            found.extend(await asyncio.shield(site.findings()))
+            return await call
 
     def slow(database, event):
         built.append(site.clock.advance(2 * MINUTE_MS))
@@ -200,6 +201,24 @@ async def test_a_long_check_and_a_slow_build_are_progress(site, monkeypatch):
         await eventually(lambda: seen(new), equal_to([*range(1, stored[-1] + 2)]))
         await eventually(lambda: len(built), equal_to(stored[-1] + 1))
     assert found == []
+
+
+async def test_a_slow_batch_ends_between_appends_and_counts_only_what_it_has_applied(site):
+    stored = await book(site.store, "account-bob", 2) + await book(site.store, count=2)
+
+    def slow(database, event):
+        site.clock.advance(MINUTE_MS)
+        apply(database, event)
+
+    projection = ledger(apply=slow, may_forget="account-ada")
+    with pytest.raises(Timeout):
+        await CatchUp(Runner(site.store, clock=site.clock), projection, MINUTE_MS).run()
+    assert await seen(projection) == stored[:2]
+    await site.store.project(projection)
+    await site.store.streams.delete("account-bob")
+    with pytest.raises(BeginningRemoved, match="include 2 events"):
+        await site.store.project(replace(projection, revision=2))
+    assert await seen(projection) == stored
 
 
 async def test_a_follower_that_is_restarted_after_each_refusal_is_reported(site, monkeypatch):
