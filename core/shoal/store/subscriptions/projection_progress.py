@@ -118,11 +118,15 @@ class ProjectionProgress:
         watch = self._watches[name]
         if (watch.position, watch.selection) != (state.checkpoint, state.definition.selector):
             self._resting[name] = False
-            context.loop.call_later(WRITE_EVERY_S, lambda: self._resting.pop(name) and self._advance(name))
+            context.loop.call_later(WRITE_EVERY_S, partial(self._end_rest, name))
             try:
                 self._write(name, watch.selection, watch.position).add_done_callback(partial(_check, name))
             except ShoalError as error:
                 _warn(name, error)
+
+    def _end_rest(self, name: str) -> None:
+        if self._resting.pop(name):
+            self._advance(name)
 
     def _write(self, name: str, selector: bytes, position: int) -> asyncio.Future[Any]:
         reporting = ReportProjection(self._context.name, name, selector, position)
