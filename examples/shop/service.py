@@ -2,11 +2,12 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 
 import shoal
+from shoal.errors import Timeout
 
 from . import mails
 from .projection import Tables, tables_at
@@ -23,11 +24,12 @@ async def running(
     outbox = directory / "mails"
     await asyncio.to_thread(outbox.mkdir, parents=True, exist_ok=True)
     tables = tables_at(directory / "orders.db")
-    if discard_tables:
-        await store.project(tables, timeout_ms=None, discard_tables=True)
+    # A fault shows here, before anything has started. A long rebuild is left to the follower.
+    with suppress(Timeout):
+        await store.project(tables, discard_tables=discard_tables)
     async with mails.subscribe(store) as consumer, asyncio.TaskGroup() as tasks:
         following = tasks.create_task(store.follow(tables))
-        # This waits for the rebuild after a new revision. Meanwhile the follower shows the node its progress.
+        # This waits for such a rebuild. Meanwhile the follower shows the node its progress.
         await store.project(tables, timeout_ms=None)
         tasks.create_task(consumer.run(partial(mails.send, outbox)))
         yield tables
