@@ -26,12 +26,12 @@ from shoal.client.causation import RemoteCausation
 from shoal.client.environment import token_of, urls_of
 from shoal.client.http_request import HttpExchange, tls_context_for
 from shoal.client.members import is_node_url
-from shoal.client.projections import send_report
 from shoal.client.retention import RemoteRetention
 from shoal.client.retry import RetryPolicy
 from shoal.client.selections import UNLIMITED, require_int, stream_path, time_params
 from shoal.client.snapshots import RemoteSnapshots
 from shoal.client.streams import RemoteStreams
+from shoal.client.subscriptions.projection_reports import send_report
 from shoal.client.subscriptions.remote import RemoteSubscriptions
 from shoal.client.support import lacks
 from shoal.client.transport import HttpTransport

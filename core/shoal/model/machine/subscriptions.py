@@ -343,7 +343,7 @@ def _report(
     if known is not None and not known.is_projection:
         raise not_a_projection(report.name)
     checkpoint = min(report.position, state.position)
-    # Like a reset, every report begins a generation. So a removal that is under way looks at the subscription again.
+    # Like a reset, every report begins a generation. So a removal in progress looks at the subscription again.
     generation = _new_generation(state, clock_us)
     options, created_us = (known.options, known.created_us) if known else (SubscriptionOptions(), generation)
     made = SubscriptionState(report.name, generation, definition, options, checkpoint, created_us, generation)
