@@ -29,7 +29,7 @@ class Effect(Enum):
     NONE = "none"
     """A read, which can always be repeated."""
     KEYED = "keyed"
-    """A write that is safe to repeat. It is naturally idempotent, or the node detects repeats by event id or lease."""
+    """A write whose late copy is harmless after any later write, for example because it names event ids or leases."""
     LEASED = "leased"
     """A call that leases events. A repeat gets the same events, or on an earlier release their leases expire."""
     ONCE = "once"

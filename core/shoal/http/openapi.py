@@ -17,7 +17,7 @@ from shoal.http.protocol.params import WITHOUT_DEFAULT
 from shoal.http.protocol.preconditions import MATCH, NONE_MATCH, READS
 from shoal.http.protocol.problems import PROBLEM_TYPE, STATUS, Problem
 from shoal.http.protocol.routing import Response, Route
-from shoal.model.capabilities import ACTIVE_CONSUMER, KEPT_SNAPSHOTS, PULL_ID
+from shoal.model.capabilities import ACTIVE_CONSUMER, AS_OF, CREATED, KEPT_SNAPSHOTS, PULL_ID
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.receipts import PROGRESS, PROGRESS_FORM, RECEIPTS
 from shoal.types import MAX_VERSION, Limits
@@ -73,6 +73,17 @@ _HEADERS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
             "On `attend`, it names a pull whose response is still arriving, and restarts the ack timeout of its events."
         ),
         {"type": "string"},
+    ),
+    AS_OF: (
+        (
+            "Keeps a late request from undoing a delete. Send 0 first. If the subscription is missing, a 404 may give "
+            "the number `as_of`, with which to repeat the request."
+        ),
+        {"type": "integer", "minimum": 0},
+    ),
+    CREATED: (
+        "The subscription's `created`, in microseconds since 1970. One that was created at another time is not found.",
+        {"type": "integer", "minimum": 0},
     ),
     ACTIVE_CONSUMER: (
         "The percent-encoded name of the consumer that the caller has last seen active. A new leader keeps its turn.",

@@ -35,6 +35,10 @@ PULL_ID: Final = "Shoal-Pull-Id"
 ACTIVE_CONSUMER: Final = "Shoal-Active-Consumer"
 """The header with the consumer that the caller has last seen active. Earlier releases ignore it."""
 
+AS_OF: Final = "Shoal-As-Of"
+CREATED: Final = "Shoal-Created"
+"""These headers make late copies of a subscription's PUT and DELETE harmless. Earlier releases ignore them."""
+
 KEPT_SNAPSHOTS: Final = "Shoal-Kept-Snapshots"
 """The header with the versions of the snapshots that a delete has kept, because they cover removed events."""
 

@@ -71,8 +71,9 @@ from shoal.model.machine.machine import (
     decide,
     simple_changes,
 )
+from shoal.model.machine.outdated import Outdated
 from shoal.model.machine.removed_positions import Removed
-from shoal.model.machine.roll_ups import RollUpsOutdated, change_of, roll_up_ms_of
+from shoal.model.machine.roll_ups import change_of, roll_up_ms_of
 from shoal.model.machine.stored_ids import StoredId
 from shoal.model.rows import POSITION, STREAM_ID, VERSION
 from shoal.raft.log import Kind
@@ -437,7 +438,7 @@ class Replayer:
         if isinstance(command, RollUpAndCut):
             # If versions have moved, the command would cut other events than those that it has rolled up.
             if command.stream_id in self._doubted or self._safe_end(command) < command.before_version:
-                raise RollUpsOutdated(command.stream_id)
+                raise Outdated
             # The policy that asked for these roll-ups was lost with the meta table, so the state machine would refuse
             # them. Let it decide only the cut, and attach the roll-ups to its result below.
             if not (self._start.meta_current or self._interval_of(command.stream_id)):

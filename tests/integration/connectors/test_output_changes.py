@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from shoal.store.pipeline import lanes
+from shoal.store.pipeline.decider import Decider
+from shoal.store.subscriptions import output_progress
 from tests.integration.connectors.test_output_engine import PROGRESS, target  # noqa: F401 - a fixture
 from tests.support.fakes.output_target import set_output, until_status
 
@@ -70,3 +73,47 @@ async def test_a_target_that_was_set_from_now_gets_the_earlier_events_on_request
     await until_status(server, state="running", transferred=0)
     await set_output(server, OTHER, start="beginning")
     await until_status(server, lag=0, transferred=1)
+
+
+@pytest.mark.parametrize("change", [{"stream_pattern": "m*"}, {"url": OTHER}])
+@pytest.mark.parametrize("level", [8, 9])
+async def test_a_changed_output_holds_its_waiting_events_after_every_entry(
+    server,
+    target,  # noqa: F811 - the fixture
+    monkeypatch,
+    change,
+    level,
+):
+    target.failure = OSError()
+    await server.append("meter", 1, 2)
+    await set_output(server)
+    decide, missing = Decider.decide, []
+
+    def checking(decider, *arguments, **options):
+        decide(decider, *arguments, **options)
+        missing.append(not any("$output:out" in each.subscriptions for each in decider.stores.values()))
+
+    monkeypatch.setattr(Decider, "decide", checking)
+    monkeypatch.setattr(output_progress, "SUBSCRIPTIONS_RECREATED", 9 if level == 9 else 10)
+    # At level 9, no entry has two commands, as if a crash or a full entry had parted them.
+    monkeypatch.setattr(lanes, "ENTRY_COMMANDS", 1 if level == 9 else lanes.ENTRY_COMMANDS)
+    await set_output(server, **change)
+    assert missing
+    assert not any(missing)
+
+
+async def test_a_removal_just_before_a_wider_pattern_applies_causes_a_warning(server, target, monkeypatch):  # noqa: F811
+    await server.append("meter", 1, 2)
+    await set_output(server, stream_pattern="other")
+    restart = output_progress.OutputProgress.restart
+
+    async def late(*arguments):
+        await server.call(
+            "POST", "/v1/streams/meter/scavenge", {"keep_versions": 1, "require_snapshot": False}
+        )
+        await restart(*arguments)
+
+    monkeypatch.setattr(output_progress.OutputProgress, "restart", late)
+    await set_output(server, stream_pattern="m*")
+    assert "'meter'" in str((await until_status(server, lag=0))["warnings"])
+    assert target.received == [2]

@@ -61,14 +61,16 @@ def before_reading(monkeypatch, store, stream_id, action):
 
 
 def record_cuts(monkeypatch, store):
-    """Return a list that gets the id of each stream when its cut is submitted."""
+    """Return a list that gets the id of each stream when its cut is submitted, and loses it after a refusal."""
     submit = store._context.submit
     cut = []
 
     def recording(command, *arguments):
+        future = submit(command, *arguments)
         if hasattr(command, "before_version"):
             cut.append(command.stream_id)
-        return submit(command, *arguments)
+            future.add_done_callback(lambda done: done.exception() and cut.remove(command.stream_id))
+        return future
 
     monkeypatch.setattr(store._context, "submit", recording)
     return cut

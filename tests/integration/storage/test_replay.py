@@ -20,6 +20,7 @@ from shoal.model.machine.commands import (
     DeleteSubscription,
     ExtendLeases,
     Parked,
+    RecreateSubscription,
     ReplayParked,
     ReportProjection,
     ResetSubscription,
@@ -121,6 +122,14 @@ subscribes = st.one_of(
     ),
     names.map(lambda name: ChangeSelector("main", name, SubscriptionOptions(), [], selector=b"null")),
     st.builds(DeleteSubscription, st.just("main"), names, st.sampled_from([None, "all", "stream"])),
+    st.builds(
+        RecreateSubscription,
+        st.just("main"),
+        names,
+        st.builds(Definition, st.just("all"), st.just(b"{}"), starts),
+        st.just(SubscriptionOptions(max_in_flight=0)),
+        st.just([]),
+    ),
     st.builds(ResetSubscription, st.just("main"), names, starts),
     st.builds(ReportProjection, st.just("main"), names, st.just(b"{}"), st.integers(0, 12)),
 )

@@ -12,7 +12,8 @@ from shoal.errors import DiskFull, InvalidRequest
 from shoal.model.machine.commands import CorrectTimes, CutSkippingRollUps, CutStream, retention_command
 from shoal.model.machine.feature_levels import ROLL_UPS
 from shoal.model.machine.machine import StoreState, decide
-from shoal.model.machine.roll_ups import ROWS_BYTES, RollUpsOutdated
+from shoal.model.machine.outdated import Outdated
+from shoal.model.machine.roll_ups import ROWS_BYTES
 from shoal.model.time.corrections import Correction
 from shoal.node import erasure
 from shoal.node.node import Node
@@ -141,7 +142,7 @@ async def test_a_command_that_was_prepared_from_other_rows_changes_nothing(
         else:
             await store.retention.remove("rolls")
         before = await stored(store), await store.streams.read("a")
-        with pytest.raises(RollUpsOutdated):
+        with pytest.raises(Outdated):
             await submit(store, command)
         assert (await stored(store), await store.streams.read("a")) == before
 
@@ -158,7 +159,7 @@ async def test_only_a_cut_that_says_so_may_bypass_the_roll_ups_of_a_policy(tmp_p
 
         await submit(store, retention_command("main", policy, HOUR_MS))
         await submit(store, retention_command("main", policy))  # as a client of an earlier release sets it
-        with pytest.raises(RollUpsOutdated):
+        with pytest.raises(Outdated):
             await cut(CutStream)
         await cut(CutSkippingRollUps)
         await cut(CutStream, "b")

@@ -20,12 +20,13 @@ from shoal.model.machine.commands import (
     DeleteSubscription,
     ExtendLeases,
     Parked,
+    RecreateSubscription,
     ReplayParked,
     ReportProjection,
     ResetSubscription,
     Settle,
 )
-from shoal.model.machine.subscriptions import SubscriptionState
+from shoal.model.machine.subscriptions import SubscriptionState, create_for_output
 from shoal.storage.tables.subscriptions_db import PARKED_COLUMNS, SUBSCRIPTION_COLUMNS, state_of
 from shoal.types import MAX_VERSION, Beginning, SubscriptionOptions
 
@@ -176,6 +177,7 @@ class Draws:
             (8, self._change),
             (8, self._delete),
             (8, self._report),
+            (4, self._recreate),
         )
         (chosen,) = self._rng.choices([call for _, call in choices], [weight for weight, _ in choices])
         return chosen(known)
@@ -269,6 +271,17 @@ class Draws:
 
         def accepted(response: Any) -> None:
             self._same_start(response.state.checkpoint, command.position)
+            self._subscriptions.states[command.name] = response.state
+            self._model.note()
+
+        return command, accepted
+
+    def _recreate(self, _known: SubscriptionState) -> Draw:
+        definition = Definition("all", b"{}", self._start())
+        command = create_for_output(self._store, "central", definition, RecreateSubscription)
+
+        def accepted(response: Any) -> None:
+            self._same_start(response.state.checkpoint, definition.start_from)
             self._subscriptions.states[command.name] = response.state
             self._model.note()
 

@@ -32,6 +32,7 @@ from shoal.model.machine.commands import (
     ImportEvents,
     Parked,
     ProposedEvent,
+    RecreateSubscription,
     RemoveRetention,
     RemoveRollUps,
     ReplayParked,
@@ -49,6 +50,7 @@ from shoal.model.machine.commands import (
     Write,
 )
 from shoal.model.machine.removed_positions import Removed
+from shoal.model.machine.subscriptions import create_for_output
 from shoal.model.time.corrections import Correction
 from shoal.types import (
     ANY_VERSION,
@@ -348,3 +350,6 @@ def _level_nine() -> Iterator[list[Command]]:
     yield [DeleteStream(MAIN, "g", ANY_VERSION, hard=False)]
     yield [ReportProjection(MAIN, "$projection:sales", b'{"types":["copied"]}', at) for at in (5, 3, 3)]
     yield [ReportProjection(MAIN, name, b"{}", 2**50) for name in ("$projection:sales", "late")]
+    for selector in (b'"a-*"', b'"b-*"'):
+        definition = Definition("event_pattern", selector, 2)
+        yield [create_for_output(MAIN, "central", definition, RecreateSubscription)]

@@ -162,6 +162,14 @@ class ConsumerRequests:
             return pull_id.startswith(self._id) and pull_id not in self._in_flight
         return self._transport.options.clock.monotonic_ms() < self._abandoned_until_ms
 
+    async def leave(self, name: str, consumer: str) -> None:
+        """Remove a consumer. A late copy would also remove its successor, unless the name was generated."""
+        is_unique = self._running.get((name, consumer), _Known()).is_unique
+        path, body = f"/subscriptions/{path_segment(name)}/leave", wire.plain_body({"consumer": consumer})
+        await self._transport.call(
+            Request("POST", path, Effect.KEYED if is_unique else Effect.ONCE, body=body)
+        )
+
     async def keep_alive(self, name: str, consumer: str, *, is_unique: bool) -> None:
         """Keep a long poll open until cancelled, so that the node notices at once when this process exits.
 

@@ -1,7 +1,7 @@
 """The subscriptions of a remote store."""
 
-# A request's `Effect` tells the transport whether it may repeat the request: always with KEYED, which is idempotent,
-# and with ONCE only if it was certainly not applied. `needs_history` marks a request with positions or leases, which a
+# A request's `Effect` tells the transport whether it may repeat the request: always with KEYED, and with ONCE only if
+# it was certainly not applied. `needs_history` marks a request with positions or leases, which a
 # restore makes invalid. It is sent with the history id that the client knows, so that a restored store can refuse it.
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from shoal.errors import (
     not_processed,
 )
 from shoal.model import response_json
+from shoal.model.capabilities import AS_OF, CREATED
 from shoal.model.delivery.definitions import join_options, make_definition, make_options, round_numbers
 from shoal.model.machine.commands import Definition
 from shoal.model.machine.subscriptions import subscription_differs
@@ -189,7 +190,17 @@ class RemoteSubscriptions(Subscriptions):
         started = {} if start_from is None else {"start_from": start_from}
         fields = {"type": type, "selector": selector} | started | named
         request = _with_body("PUT", _path(name), Effect.KEYED, fields, needs_history=_is_position(start_from))
-        return warn_of_selector(await self._subscription(request))
+        # A node creates the subscription only if it was not deleted after `as_of`, so a late copy undoes no delete.
+        as_of = 0
+        while True:
+            try:
+                return warn_of_selector(
+                    await self._subscription(request._replace(headers={AS_OF: str(as_of)}))
+                )
+            except NotFound as error:
+                if "as_of" not in error.facts:
+                    raise
+                as_of = error.facts["as_of"]
 
     async def update(self, name: str, **options: Any) -> Subscription:
         # Effect.ONCE, because a retry could overwrite changes that other clients made in the meantime.
@@ -205,9 +216,11 @@ class RemoteSubscriptions(Subscriptions):
         name, kind = _key(key)
         # Raise NotFound now if the subscription is missing. A DELETE that is repeated after a lost response cannot tell
         # whether it never existed, or was deleted by the first attempt.
-        await (self.get(name) if kind is None else self.get(kind, name))
+        found = await (self.get(name) if kind is None else self.get(kind, name))
+        # With this header, a late copy spares a new subscription of the same name.
+        headers = {CREATED: str(found.created_us)}
         try:
-            await self._transport.call(Request("DELETE", _path(name), Effect.KEYED))
+            await self._transport.call(Request("DELETE", _path(name), Effect.KEYED, headers=headers))
         except NotFound as error:
             # An unknown outcome means that an earlier attempt got no response. That attempt deleted the
             # subscription, so NotFound counts as success.
@@ -296,9 +309,7 @@ class RemoteSubscriptions(Subscriptions):
         return await self._settle(f"{_path(name)}/extend", {"leases": leases})
 
     async def leave(self, name: str, consumer: str) -> None:
-        await self._transport.call(
-            _with_body("POST", f"{_path(name)}/leave", Effect.KEYED, {"consumer": consumer})
-        )
+        await self._requests.leave(name, consumer)
 
     # -- parked events and progress --------------------------------------------------------------
 

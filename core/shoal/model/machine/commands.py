@@ -231,6 +231,10 @@ class CreateSubscription(_Logged, frozen=True, tag=7):
     given: list[str]
 
 
+class RecreateSubscription(CreateSubscription, frozen=True, tag=32):
+    """Create an output's subscription in place of its present one, if it has any. Requires feature level 9."""
+
+
 class ChangeSubscription(_Logged, frozen=True, tag=8):
     """Replace the subscription options that `given` names, and keep the other options.
 
@@ -475,6 +479,7 @@ Command = (
     | CreateStore
     | DropStore
     | CreateSubscription
+    | RecreateSubscription
     | ChangeSubscription
     | ChangeSelector
     | DeleteSubscription

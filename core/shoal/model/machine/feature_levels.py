@@ -84,6 +84,8 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "An import or an adoption keeps the versions of a stream that lacks its first events, and records that lack.",
         "An import keeps the types and tags of removed events, so that conditions and queries still notice them.",
         "`follow` tells the node how far a projection has come, so that the status reports a stall.",
+        "A changed output keeps its hold through a crash.",
+        "A removal on a follower respects even the subscriptions that the follower does not know yet.",
     ),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""
@@ -196,6 +198,12 @@ IMPORTS: Final = 9
 
 PROJECTIONS_REPORT: Final = 9
 """From this level on, the `ReportProjection` command is available."""
+
+SUBSCRIPTIONS_RECREATED: Final = 9
+"""From this level on, the `RecreateSubscription` command is available."""
+
+AS_OF_FORWARDED: Final = 9
+"""From this level on, the leader checks whether a forwarded command is outdated. Before, only the follower does."""
 
 
 class LevelStatus(msgspec.Struct, frozen=True):

@@ -39,6 +39,7 @@ from shoal.model.machine.commands import (
     DeleteSnapshots,
     DeleteStream,
     ImportEvents,
+    RecreateSubscription,
     RemoveRetention,
     RemoveRollUps,
     ReportProjection,
@@ -58,13 +59,15 @@ from shoal.model.machine.feature_levels import (
     LATEST_LEVEL,
     PROJECTIONS_REPORT,
     ROLL_UPS,
+    SUBSCRIPTIONS_RECREATED,
     require_level,
 )
 from shoal.model.machine.head import Head, require_live, successive_heads
 from shoal.model.machine.imports import begun, imported, unknown_events
+from shoal.model.machine.outdated import Outdated
 from shoal.model.machine.removed_positions import Removed
 from shoal.model.machine.retention_policies import with_archive, with_policy, without_policy
-from shoal.model.machine.roll_ups import RollUpsChanged, RollUpsOutdated, change_of, roll_up_ms_of
+from shoal.model.machine.roll_ups import RollUpsChanged, change_of, roll_up_ms_of
 from shoal.model.machine.stored_ids import StoredId, StoredIds, encode_tags, removed_duplicate
 from shoal.model.machine.subscriptions import (
     SubscriptionChange,
@@ -305,6 +308,8 @@ def decide(
         case _:
             if isinstance(command, ReportProjection):
                 require_level(level, PROJECTIONS_REPORT, "a report of a projection")
+            elif isinstance(command, RecreateSubscription):
+                require_level(level, SUBSCRIPTIONS_RECREATED, "replacing a subscription")
             decision = Decision(*decide_subscription(state, view, command, clock_us))
     return decision
 
@@ -629,12 +634,12 @@ def _cut(state: StoreState, view: View, command: CutStream, clock_us: int) -> De
 
 
 def _rolled_up(state: StoreState, command: CutStream, head: Head) -> RollUpsChanged | None:
-    """Return the roll-ups that a cut stores. Raises RollUpsOutdated unless they are those that the policies demand."""
+    """Return the roll-ups that a cut stores. Raises Outdated unless they are those that the policies demand."""
     # The command brings its roll-ups along, and the policies may have changed since they were computed.
     demanded_ms = roll_up_ms_of(state.policies, state.roll_up_ms, command.stream_id)
     given_ms = command.roll_up_ms if isinstance(command, RollUpAndCut) else None
     if given_ms != demanded_ms and not isinstance(command, CutSkippingRollUps):
-        raise RollUpsOutdated(command.stream_id)
+        raise Outdated
     return change_of(command, head, state.roll_up_removals) if isinstance(command, RollUpAndCut) else None
 
 

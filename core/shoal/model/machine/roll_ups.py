@@ -12,9 +12,10 @@ from typing import Final
 
 import msgspec
 
-from shoal.errors import InvalidRequest, Unavailable
+from shoal.errors import InvalidRequest
 from shoal.model.machine.commands import RemoveRollUps, RollUpAndCut, RollUpKey, RollUpRow
 from shoal.model.machine.head import Head
+from shoal.model.machine.outdated import Outdated
 from shoal.model.machine.retention_policies import governs
 from shoal.types import RetentionPolicy
 
@@ -25,15 +26,6 @@ ROW_SPAN_US: Final = 64 * 24 * 3600 * 1_000_000
 FARTHEST_US: Final = 2**62
 """No row lies this far from 1970, so times can be added without leaving SQLite's integers."""
 _KEY_BYTES: Final = 32
-
-
-class RollUpsOutdated(Unavailable):
-    """A stream, its roll-ups or its policies have changed since a command was prepared. The command did nothing."""
-
-    def __init__(self, stream_id: str) -> None:
-        super().__init__(
-            f"the roll-ups or retention policies of {stream_id!r} changed during the removal: try again"
-        )
 
 
 class RollUpsChanged(msgspec.Struct, frozen=True, gc=False):
@@ -71,9 +63,9 @@ def rows_bytes(rows: Iterable[RollUpRow]) -> int:
 
 
 def change_of(command: RollUpAndCut | RemoveRollUps, head: Head, removals: int) -> RollUpsChanged:
-    """Return what a command does to the roll-ups of its stream. Raises RollUpsOutdated, InvalidRequest."""
+    """Return what a command does to the roll-ups of its stream. Raises Outdated, InvalidRequest."""
     if (command.first_version, command.removals) != (head.visible_from, removals):
-        raise RollUpsOutdated(command.stream_id)
+        raise Outdated
     if sum(len(row.data) for row in command.rows) > ROWS_BYTES:
         raise InvalidRequest(
             f"one step can store at most {ROWS_BYTES:,} bytes of roll-ups: remove fewer events"

@@ -18,6 +18,7 @@ from shoal.model.machine.commands import (
     DeleteSubscription,
     ExtendLeases,
     Parked,
+    RecreateSubscription,
     ReplayParked,
     ReportProjection,
     ResetSubscription,
@@ -108,9 +109,11 @@ def _public_selector(definition: Definition) -> tuple[SubscriptionType, Any]:
     return ("event_type", [*selection.types]) if selection.types else ("all", None)
 
 
-def create_for_output(store: str, output: str, definition: Definition) -> CreateSubscription:
+def create_for_output(
+    store: str, output: str, definition: Definition, kind: type[CreateSubscription] = CreateSubscription
+) -> CreateSubscription:
     """Return the command that creates the subscription in which an output connector keeps its progress."""
-    return CreateSubscription(store, OUTPUT_PREFIX + output, definition, _OUTPUT_MARK, [])
+    return kind(store, OUTPUT_PREFIX + output, definition, _OUTPUT_MARK, [])
 
 
 def output_name(state: SubscriptionState) -> str:
@@ -253,7 +256,10 @@ def _new_generation(state: Clocked, clock_us: int) -> int:
 def _create(
     state: Clocked, known: SubscriptionState | None, command: CreateSubscription, clock_us: int
 ) -> Outcome:
-    if known is not None:
+    is_replaced = (
+        isinstance(command, RecreateSubscription) and known is not None and known.owner is Owner.OUTPUT
+    )
+    if known is not None and not is_replaced:
         _check_same(known, command)
         return None, SubscriptionResult(known)
     checkpoint = _start(state, command.definition.start_from, "/start_from")
@@ -262,7 +268,9 @@ def _create(
     made = SubscriptionState(
         command.name, generation, command.definition, command.options, checkpoint, generation, generation
     )
-    return SubscriptionChanged(made), SubscriptionResult(made, created=True)
+    return SubscriptionChanged(made, forget_after=0 if is_replaced else None), SubscriptionResult(
+        made, created=True
+    )
 
 
 def _check_same(known: SubscriptionState, command: CreateSubscription) -> None:
@@ -343,7 +351,7 @@ def _report(
     if known is not None and not known.is_projection:
         raise not_a_projection(report.name)
     checkpoint = min(report.position, state.position)
-    # Like a reset, every report begins a generation. So a removal in progress looks at the subscription again.
+    # Like a reset, a report can take the checkpoint back, and so begins a generation.
     generation = _new_generation(state, clock_us)
     options, created_us = (known.options, known.created_us) if known else (SubscriptionOptions(), generation)
     made = SubscriptionState(report.name, generation, definition, options, checkpoint, created_us, generation)

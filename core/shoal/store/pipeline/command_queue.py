@@ -10,11 +10,13 @@ from collections.abc import Callable
 
 from shoal.base.clock import Clock
 from shoal.errors import NoLeader, ShoalError, ShuttingDown, Timeout, TooBusy
-from shoal.model.machine.commands import Append, Settle
+from shoal.model.machine.commands import Append, Command, Settle
+from shoal.model.machine.feature_levels import AS_OF_FORWARDED
+from shoal.model.machine.outdated import Outdated, Redefinition
 from shoal.store.common.loop import Loop
 from shoal.store.common.ports import Consensus
 from shoal.store.pipeline.condition_search import Conditions
-from shoal.store.pipeline.decider import Counters
+from shoal.store.pipeline.decider import Decider
 from shoal.store.pipeline.forwarding import Forwarding, Refused
 from shoal.store.pipeline.lanes import Lanes, Pending
 
@@ -35,7 +37,7 @@ class CommandQueue:
         lanes: Lanes,
         conditions: Conditions,
         forwarding: Forwarding,
-        counters: Counters,
+        decider: Decider,
         wake: Callable[[], None],
         loop: Loop,
     ) -> None:
@@ -44,7 +46,7 @@ class CommandQueue:
         self.lanes = lanes
         self._conditions = conditions
         self._forwarding = forwarding
-        self._counters = counters
+        self._decider = decider
         self._wake = wake
         self._loop = loop
 
@@ -58,7 +60,7 @@ class CommandQueue:
             else:
                 self.lanes.put(pending, lane_limit)
         except TooBusy:
-            self._counters.refused += 1
+            self._decider.counters.refused += 1
             raise
         self._wake()
 
@@ -70,16 +72,33 @@ class CommandQueue:
             taken = self.lanes.take(self._conditions.is_current)
             term = consensus.term
             # Commands that a follower forwarded in an earlier term are dropped, because the follower will resend them.
-            return [pending for pending in taken if pending.origin is None or pending.origin.term == term]
+            return self._current([each for each in taken if each.origin is None or each.origin.term == term])
         # If this node was just elected but is not ready to serve, it must not forward to itself. Its commands stay
         # queued.
         leader = consensus.leader if consensus.role != "leader" else None
         # New commands wait while too many are in flight, or while one from an earlier term has no result.
         if leader is not None and self._forwarding.may_forward(consensus.term):
-            batch = self._own_only(self.lanes.take(None))
+            batch = self._current(self._own_only(self.lanes.take(None)))
             if batch:
                 self._forward(batch, leader)
         return []
+
+    def _current(self, batch: list[Pending]) -> list[Pending]:
+        """Fail the outdated commands, and return the others.
+
+        A leader has applied all earlier entries when it begins a new one, so nothing can come in between.
+        """
+        current: list[Pending] = []
+        ahead: list[Command] = []
+        for pending in batch:
+            command = pending.command
+            if pending.as_of is not None and self._decider.is_outdated(command, pending.as_of, ahead):
+                pending.fail(Outdated())
+                continue
+            current.append(pending)
+            if isinstance(command, Redefinition):
+                ahead.append(command)
+        return current
 
     def _own_only(self, batch: list[Pending]) -> list[Pending]:
         """Return the commands in `batch` that came from this node and can be forwarded to the leader.
@@ -93,6 +112,9 @@ class CommandQueue:
 
     def _forward(self, batch: list[Pending], leader: str) -> None:
         now_ms = self._clock.monotonic_ms()
+        if self._decider.level < AS_OF_FORWARDED:
+            for pending in batch:
+                pending.as_of = None
         if not self._forwarding.forward(batch, leader, self._consensus.term, now_ms):
             self.lanes.put_back(batch)
             self._loop.call_later(SWEEP_MS / 1_000, self._wake)

@@ -188,8 +188,15 @@ class StoreContext:
             return NotFound(f"store {self.name!r} does not exist", store=self.name)
         return ShuttingDown(f"store {self.name!r} is closed")
 
-    def submit(self, command: Command, stream_id: str, size: int) -> asyncio.Future[Any]:
-        """Queue a command in the partition that `stream_id` hashes to.
+    @property
+    def applied_index(self) -> int:
+        """The index of the last log entry that `memory` reflects."""
+        return self.sequencer.decider.applied_index
+
+    def submit(
+        self, command: Command, stream_id: str, size: int, as_of: int | None = None
+    ) -> asyncio.Future[Any]:
+        """Queue a command in the partition that `stream_id` hashes to. With `as_of`, its result may be `Outdated`.
 
         Raises InvalidRequest, and the errors of `Sequencer.submit` and `require_leader`.
         """
@@ -199,7 +206,7 @@ class StoreContext:
             check_decodable(command)
         lane = xxh3_64(stream_id.encode()) % self._partitions
         return self.sequencer.submit(
-            command, size, lane=lane, lane_limit=self.queue_limit, timeout_ms=self.timeout_ms
+            command, size, lane=lane, lane_limit=self.queue_limit, timeout_ms=self.timeout_ms, as_of=as_of
         )
 
     def log_scavenge(self, stream_id: str, removed: str) -> None:
@@ -228,7 +235,7 @@ class StoreContext:
         if self._needs_no_barrier(consistency):
             return
         deadline_ms = self.now_ms() + self.timeout_ms
-        applied_before = self.sequencer.decider.applied_index
+        applied_before = self.applied_index
         index = await self._read_index(consistency, deadline_ms)
         self._was_current = index <= applied_before
         await self.sequencer.wait_applied(index, max(1, deadline_ms - self.now_ms()))
@@ -249,7 +256,7 @@ class StoreContext:
         if in_memory or not self._was_current:
             await self.read_barrier(consistency)
             return await read()
-        applied_before = self.sequencer.decider.applied_index
+        applied_before = self.applied_index
         deadline_ms = self.now_ms() + self.timeout_ms
         index_request = asyncio.ensure_future(self._read_index(consistency, deadline_ms))
         try:

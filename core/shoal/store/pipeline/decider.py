@@ -17,8 +17,9 @@ database for that entry (its *read set*).
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import groupby
+from itertools import chain, groupby, takewhile
 from operator import attrgetter
 from typing import Any
 
@@ -33,8 +34,10 @@ from shoal.model.machine.commands import (
     ChangeTokens,
     Command,
     CreateStore,
+    CreateSubscription,
     CutStream,
     DeleteStream,
+    DeleteSubscription,
     DropStore,
     Origin,
     Proposal,
@@ -45,6 +48,7 @@ from shoal.model.machine.commands import (
 from shoal.model.machine.feature_levels import FIRST_LEVEL, require_supported
 from shoal.model.machine.head import Head
 from shoal.model.machine.machine import Change, EventsImported, StoreState, decide
+from shoal.model.machine.outdated import Redefinition, outdates
 from shoal.model.machine.plain_appends import decide_plain
 from shoal.model.machine.stored_ids import StoredId
 from shoal.model.machine.subscriptions import SubscriptionState
@@ -62,6 +66,8 @@ HELD_COMMANDS = 512
 HELD_BYTES = 256 * 1024
 """Decided entries are collected up to these limits, because SQLite inserts rows much more cheaply in batches."""
 EMPTY_ENTRY_BYTES = 128
+REDEFINITIONS = 256
+"""How many are remembered. A command that was prepared before all of them counts as outdated."""
 
 _CATALOGUE = (CreateStore, DropStore, ChangeTokens)
 _store_of = attrgetter("store")
@@ -210,6 +216,9 @@ class Decider:
         """The time at which the last applied entry was proposed. Initially, the time of the last stored event."""
         self.committed: tuple[int, dict[str, int]] | None = None
         """The index of the last entry that SQLite has committed, and each store's position at that entry."""
+        self._redefinitions = deque[tuple[int, Redefinition]]()
+        self._forgotten = self._forgotten_deletes = 0
+        """After these indexes, `_redefinitions` lacks no redefinition, and no delete of a subscription."""
 
     def begin_after(self, index: int, term: int, level: int, time_us: int) -> None:
         """Resume applying after `index`, the last log entry in the database.
@@ -217,7 +226,7 @@ class Decider:
         `time_us` is the last event's timestamp.
         """
         self.time_us = time_us
-        self.applied_index = self.digested_index = index
+        self.applied_index = self.digested_index = self._forgotten = self._forgotten_deletes = index
         self.applied_term = term
         self.level = level
 
@@ -239,6 +248,21 @@ class Decider:
             # `position` belongs to the dropped store, so ignore it.
             if found is not None and index >= found.since:
                 found.forget(index, position)
+
+    def is_outdated(self, command: Command, as_of: int, ahead: Iterable[Command]) -> bool:
+        """Whether a command is outdated by an entry after index `as_of`, or by a command `ahead` of it in its own."""
+        if (memory := self.stores.get(command.store)) is None:
+            return False
+        is_create = isinstance(command, CreateSubscription)
+        if as_of < max(self._forgotten_deletes if is_create else self._forgotten, memory.since):
+            return True
+        later = takewhile(lambda each: each[0] > as_of, reversed(self._redefinitions))
+        return any(
+            isinstance(each, Redefinition)
+            and each.store == command.store
+            and outdates(each, command, memory.subscriptions)
+            for each in chain((change for _, change in later), ahead)
+        )
 
     # -- read sets -------------------------------------------------------------------------------
 
@@ -339,6 +363,12 @@ class Decider:
             return error.with_traceback(None)  # Its frames would keep the whole entry in memory.
         if decision.change is not None:
             view.apply(index, decision.change)
+            if isinstance(command, Redefinition):
+                self._redefinitions.append((index, command))
+                if len(self._redefinitions) > REDEFINITIONS:
+                    self._forgotten, oldest = self._redefinitions.popleft()
+                    if isinstance(oldest, DeleteSubscription):
+                        self._forgotten_deletes = self._forgotten
         return decision.result
 
     def _decide_catalog(self, command: CatalogCommand, index: int, *, own: bool) -> None:

@@ -17,6 +17,7 @@ from functools import partial
 from typing import Any
 
 import msgspec
+from msgspec.structs import astuple
 
 from shoal.base.clock import Clock
 from shoal.base.silence import TRIPS
@@ -31,6 +32,7 @@ from shoal.errors import (
     rebuild,
 )
 from shoal.model.machine.commands import Command, Origin
+from shoal.model.machine.outdated import Outdated
 from shoal.store.common.ports import Consensus
 from shoal.store.pipeline.lanes import ForwardedFrom, Pending
 
@@ -63,6 +65,7 @@ class ForwardedCommand(msgspec.Struct, frozen=True, array_like=True, gc=False, f
     lane: int
     size: int
     timeout_ms: int
+    as_of: int | None = None
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False, forbid_unknown_fields=True):
@@ -192,10 +195,12 @@ class Forwarding:
 
     def _forward(self, term: int, sent: Mapping[int, _Sent], now_ms: int) -> Forward:
         items = [
-            ForwardedCommand(n, p.command, p.lane, p.size, max(1, p.deadline_ms - now_ms))
+            ForwardedCommand(n, p.command, p.lane, p.size, max(1, p.deadline_ms - now_ms), p.as_of)
             for n, p in ((number, each.pending) for number, each in sent.items())
         ]
-        return Forward(term, self._instance, _encode(items))
+        # Earlier releases refuse the field `as_of`, even if it is None.
+        fields = [astuple(each)[:-1] if each.as_of is None else each for each in items]
+        return Forward(term, self._instance, _encode(fields))
 
     def take_applied(self, origins: Sequence[Origin]) -> dict[int, Pending]:
         """Stop tracking this node's forwarded commands that an applied log entry contains, and return them.
@@ -225,7 +230,7 @@ class Forwarding:
         error = rebuild(refusal.code, refusal.detail, refusal.facts)
         if isinstance(error, _RETRIED):
             return pending
-        pending.fail(error)
+        pending.fail(Outdated() if "outdated" in error.facts else error)
         return None
 
     def expire(self, now_ms: float, error: Callable[[], ShoalError]) -> None:
@@ -324,7 +329,14 @@ class FromFollowers:
             origin = ForwardedFrom(sender, item.number, forward.term)
             future.add_done_callback(partial(self._respond, origin))
             pending = Pending(
-                item.command, item.size, now_ms + item.timeout_ms, future, item.lane, None, origin
+                item.command,
+                item.size,
+                now_ms + item.timeout_ms,
+                future,
+                item.lane,
+                None,
+                origin,
+                as_of=item.as_of,
             )
             try:
                 self._queue(pending)

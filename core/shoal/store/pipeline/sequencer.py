@@ -152,7 +152,7 @@ class Sequencer:
             consensus, self.decider.stores, fetcher, lanes, self._wake, self.wait_applied, self.loop
         )
         self._queue = CommandQueue(
-            consensus, clock, lanes, conditions, forwarding, self.decider.counters, self._wake, self.loop
+            consensus, clock, lanes, conditions, forwarding, self.decider, self._wake, self.loop
         )
         self._linger = Linger(self.loop, lanes, self._wake) if lingers else None
         """Delays an entry briefly, so that the callers of the previous one can add their next commands to it.
@@ -192,6 +192,7 @@ class Sequencer:
         lane: int = 0,
         lane_limit: int = LANE_LIMIT,
         timeout_ms: int = STORE_MS,
+        as_of: int | None = None,
     ) -> asyncio.Future[Any]:
         """Queue a command, and return a future for its result. Raises TooBusy, ShuttingDown, NotFound, DiskFull."""
         if self._closing:
@@ -204,9 +205,10 @@ class Sequencer:
             self._require_space(command)
         future: asyncio.Future[Any] = self.loop.create_future()
         deadline_ms = self._clock.monotonic_ms() + timeout_ms
-        self._queue.put(
-            Pending(command, size, deadline_ms, future, lane, is_total=timeout_ms != STORE_MS), lane_limit
+        pending = Pending(
+            command, size, deadline_ms, future, lane, is_total=timeout_ms != STORE_MS, as_of=as_of
         )
+        self._queue.put(pending, lane_limit)
         self._keep_sweeping()
         return future
 

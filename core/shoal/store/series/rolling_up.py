@@ -7,7 +7,7 @@ its start and the length of its intervals. The type `Row`, in contrast, is a sto
 those rows and removes the events, all or nothing. Whenever the command would be too large, it tries half as much.
 
 Nothing is locked meanwhile. Instead, a command carries the stream's first version and the store's counter
-`roll_up_removals` from before the reads. If either has changed, the command is refused with RollUpsOutdated, and has to
+`roll_up_removals` from before the reads. If either has changed, the command is refused with Outdated, and has to
 be prepared again.
 """
 
@@ -20,7 +20,8 @@ from shoal.errors import DatabaseCorrupt, StreamNotFound
 from shoal.model.machine.commands import RemoveRollUps, RollUpAndCut, RollUpKey, RollUpRow
 from shoal.model.machine.feature_levels import BLANKS_ROLLED_UP, TIMED_ROLL_UPS
 from shoal.model.machine.head import Head
-from shoal.model.machine.roll_ups import ROWS_BYTES, RollUpsOutdated, rows_bytes
+from shoal.model.machine.outdated import ATTEMPTS, Outdated
+from shoal.model.machine.roll_ups import ROWS_BYTES, rows_bytes
 from shoal.model.rows import VERSION, Row
 from shoal.model.series import roll_ups_codec
 from shoal.model.series.roll_ups import RollUp, intervals, path_of, row_start
@@ -42,8 +43,6 @@ SAMPLE_EVENTS: Final = 100
 SAMPLE_ROWS: Final = 2
 ROW_OVERHEAD_BYTES: Final = 100
 """What the database needs for a row of roll-ups besides its data."""
-ATTEMPTS: Final = 8
-"""How often in a row a step may be refused as outdated before the caller is told to try again."""
 REMOVED_ROWS: Final = 500
 REMOVED_BYTES: Final = 128 * 1024
 """One command removes at most this many rows, and about this many bytes."""
@@ -66,7 +65,7 @@ class Step(NamedTuple):
 async def prepare(context: StoreContext, stream_id: str, head: Head, end: int, roll_up_ms: int) -> Step:
     """Return a step that removes the first events of the stream, but not the version `end`. It changes nothing yet.
 
-    Raises RollUpsOutdated if the stream no longer begins where `head` says, and DatabaseCorrupt.
+    Raises Outdated if the stream no longer begins where `head` says, and DatabaseCorrupt.
     """
     removals = context.memory.state.roll_up_removals
     first = head.visible_from
@@ -74,7 +73,7 @@ async def prepare(context: StoreContext, stream_id: str, head: Head, end: int, r
     with copying():
         _, events = await read_rows(context, stream_id, first, end - first, STEP_BYTES, backward=False)
     if (await live_head(context, stream_id)).visible_from != first:
-        raise RollUpsOutdated(stream_id)
+        raise Outdated
     if not events or events[-1][VERSION] != first + len(events) - 1:
         raise DatabaseCorrupt(
             f"events of {stream_id!r} from version {first} on are missing: run `shoal verify`"
@@ -195,7 +194,7 @@ async def remove_roll_ups(
             try:
                 # The command's size is an estimate, with 20 bytes for the key of each dropped row.
                 await context.submit(command, stream_id, rows_bytes(trimmed.rows) + 20 * len(trimmed.dropped))
-            except RollUpsOutdated:
+            except Outdated:
                 if (refusals := refusals + 1) == ATTEMPTS:
                     raise
                 # Catch up with the leader, so that the next attempt sees the change that outdated this one.

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from shoal.errors import DatabaseCorrupt, DiskFull, ShoalError, StreamNotFound, StreamTombstoned
+from shoal.model.machine.outdated import Outdated
 from shoal.model.machine.retention_policies import archives_of
-from shoal.model.machine.roll_ups import RollUpsOutdated
 from shoal.store.common.archives import ArchiveUnavailable
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.near_limits import MOST_STREAMS, NearLimits
@@ -160,7 +160,7 @@ class Round:
     def _pass_over(self, errors: Iterable[ShoalError]) -> None:
         """Raise the first error that may concern other streams too."""
         # Either another call has changed the stream, or the health report or the plan shows the problem.
-        own = (StreamNotFound, StreamTombstoned, RollUpsOutdated, DatabaseCorrupt, DiskFull)
+        own = (StreamNotFound, StreamTombstoned, Outdated, DatabaseCorrupt, DiskFull)
         for error in errors:
             if isinstance(error, ArchiveUnavailable):
                 self._failed_archives.add(error.facts["archive"])

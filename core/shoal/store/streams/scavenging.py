@@ -8,8 +8,8 @@ the subscriptions allow, and `stop` is what the call's limit allows. It then tak
 3. It *announces* the loss, which records the events that subscriptions will never get.
 4. It submits the *cut*, the command that removes the events and stores their roll-ups.
 
-So no event goes before it is archived. The removal as a whole is not atomic: after an error, earlier batches stay
-removed.
+So no event goes before it is archived. If a cut is refused as `Outdated`, the range is narrowed again. The removal as a
+whole is not atomic: after an error, earlier batches stay removed.
 
 If a single cut does it all, that cut may *wait* for those of other streams (shoal.store.streams.removal_batch).
 """
@@ -24,14 +24,14 @@ from typing import Any, Final, NamedTuple
 
 from shoal.base.futures import fail
 from shoal.errors import DatabaseCorrupt, DiskFull, ShoalError, StreamNotFound, Unavailable
-from shoal.model.delivery.selectors import compile_selector, selects_stream
 from shoal.model.lost import is_lost
 from shoal.model.machine.commands import CutSkippingRollUps, CutStream
 from shoal.model.machine.feature_levels import ARCHIVES, require_level
 from shoal.model.machine.head import Head
+from shoal.model.machine.outdated import ATTEMPTS, Outdated
 from shoal.model.machine.removed_positions import merge_removed
 from shoal.model.machine.retention_policies import archives_of
-from shoal.model.machine.roll_ups import RollUpsOutdated, roll_up_ms_of, rows_bytes
+from shoal.model.machine.roll_ups import roll_up_ms_of, rows_bytes
 from shoal.model.rows import VERSION
 from shoal.model.series.roll_ups_merge import Merged
 from shoal.model.time.timestamps import Span
@@ -44,7 +44,7 @@ from shoal.store.reads.stream_reads import live_head, read_page
 from shoal.store.series import rolling_up
 from shoal.store.series.roll_up_reports import LEFT_OUT, SKIPPED, RollUpReports, left_out_note
 from shoal.store.series.rolling_up import NAMES_BYTES
-from shoal.store.streams.losses import Losses
+from shoal.store.streams.losses import Announced, Losses
 from shoal.store.streams.removals import first_recent, require_cover
 from shoal.types import RetentionPolicy, Scavenged
 
@@ -168,15 +168,15 @@ class Removal:
         self._behind: set[str] = set()
         """The subscriptions that have not processed all of the wanted events."""
         self._archives: list[str] = []
-        self._archived = self._announced = self._first
-        """The versions below these are in the archives, and recorded as lost to subscriptions."""
+        self._archived = self._first
+        """The versions below this one are in the archives."""
+        self._announced: Announced = {}
         self._step_events = rolling_up.STEP_EVENTS
         """The most events that the next step reads. A step is one command that replaces events by their roll-ups."""
         self._gain_bytes = 0
         """How much more the steps so far have freed than written. On a full disk, a step must leave this positive."""
-        self._policies: tuple[RetentionPolicy, ...] = ()
-        self._narrowed_us = 0
-        """The store's policies and its latest timestamp when the range was narrowed."""
+        self._as_of = 0
+        """The index of the log at which the range was narrowed."""
         self._may_wait = False
         self.waiting: _Cut | None = None
 
@@ -192,13 +192,13 @@ class Removal:
             return self._result()
         try:
             with unknown_outcome_if(lambda: self._first > self._head.visible_from):
-                await self._remove(self._stop)
+                await self._remove()
         finally:
             self._log(self._first)
         return self._result()
 
     def submit(self) -> asyncio.Future[Any] | None:
-        """Submit the waiting cut, if there is one and it is still right. Pass the result on to `finish`."""
+        """Submit the waiting cut, if there is one. Pass the result on to `finish`."""
         if (cut := self.waiting) is None:
             return None
 
@@ -207,10 +207,7 @@ class Removal:
                 self._log(cut.command.before_version)
 
         try:
-            if self._is_outdated():
-                self._archived = self._announced = self._first
-                return None
-            submitted = self._context.submit(cut.command, self.stream_id, cut.command_bytes)
+            submitted = self._context.submit(cut.command, self.stream_id, cut.command_bytes, self._as_of)
         except ShoalError as error:
             submitted = self._context.loop.create_future()
             fail(submitted, error)
@@ -218,26 +215,15 @@ class Removal:
         return submitted
 
     async def finish(self, submitted: asyncio.Future[Any] | None) -> Scavenged:
-        """Return the result. If the cut was outdated or refused, the removal begins again by itself."""
+        """Return the result. If the cut was refused, the removal begins again by itself."""
         cut, self.waiting = self.waiting, None
-        if cut is None:
+        if cut is None or submitted is None:
             return self._result()
-        if submitted is not None:
-            with suppress(RollUpsOutdated, DatabaseCorrupt, DiskFull):
-                await submitted
-                self._removed(cut)
-                return self._result()
+        with suppress(Outdated, DatabaseCorrupt, DiskFull):
+            await submitted
+            self._removed(cut)
+            return self._result()
         return await self.run()
-
-    def _is_outdated(self) -> bool:
-        """Whether a policy or a subscription may protect events that it did not protect when the range was narrowed."""
-        memory = self._context.memory
-        # A subscription's generation is the time of its creation or latest reset.
-        protecting = (each for each in memory.subscriptions.values() if each.protects_events)
-        newer = (each for each in protecting if each.generation > self._narrowed_us)
-        return memory.state.policies != self._policies or any(
-            selects_stream(compile_selector(each.definition), self.stream_id) for each in newer
-        )
 
     async def _narrow(self) -> None:
         context = self._context
@@ -245,8 +231,7 @@ class Removal:
         first = self._first
         wanted = self._wanted
         how = self._how
-        self._policies = context.memory.state.policies
-        self._narrowed_us = context.memory.state.epoch_us
+        self._as_of = context.applied_index
         # Each backlog is of a subscription that has not processed all of these events. `held` is the first version that
         # the subscription still holds.
         unsettled = [] if wanted == first else await backlogs(context, stream_id, first, wanted)
@@ -257,9 +242,11 @@ class Removal:
         if how.require_snapshot and end > first:
             covering = context.queries.covering_snapshot
             require_cover(stream_id, await context.read_applied(covering, stream_id, self._head.version), end)
-        self._stop = end if how.limit is None else min(end, first + how.limit)
-        archives = archives_of(context.memory.state.policies, stream_id)
-        self._archives = sorted(archives.union(filter(None, [how.archive])))
+        self._stop = end if how.limit is None else min(end, self._head.visible_from + how.limit)
+        archives = archives_of(context.memory.state.policies, stream_id).union(filter(None, [how.archive]))
+        if not archives.issubset(self._archives):
+            self._archived = first
+        self._archives = sorted(archives)
 
     def _result(self) -> Scavenged:
         cut = self.waiting
@@ -279,25 +266,26 @@ class Removal:
         if self._how.policy is None and end > (start := self._head.visible_from):
             self._context.log_scavenge(self.stream_id, f"versions {start} to {end - 1}")
 
-    async def _remove(self, end: int) -> None:
-        """Remove the events before version `end`. With a limit, stop early when `BATCHES_MS` has passed."""
+    async def _remove(self) -> None:
+        """Remove the events before version `_stop`. With a limit, stop early when `BATCHES_MS` has passed."""
         context = self._context
         policy = self._how.policy
         deadline_ms = context.now_ms() + BATCHES_MS
         refusals = 0
-        while self._first < end and (policy is None or policy in context.memory.state.policies):
+        while self._first < self._stop and (policy is None or policy in context.memory.state.policies):
             batch_start = self._first
             try:
-                await self._remove_batch(end)
-            # Another removal came in between, so continue from where the stream begins now.
-            except RollUpsOutdated:
+                await self._remove_batch(self._stop)
+            except Outdated:
                 await context.read_barrier(None)
-                self._first = min(end, (await self._current_head()).visible_from)
+                # Another removal may have come in between, so continue from where the stream begins now.
+                self._first = min(self._stop, (await self._current_head()).visible_from)
+                await self._narrow()
             if self.waiting is not None:
                 break
             refusals = refusals + 1 if self._first == batch_start else 0
-            if refusals == rolling_up.ATTEMPTS:
-                raise RollUpsOutdated(self.stream_id)
+            if refusals == ATTEMPTS:
+                raise Outdated
             if self._how.limit is not None and not refusals and context.now_ms() > deadline_ms:
                 break
 
@@ -357,7 +345,7 @@ class Removal:
         context = self._context
         stream_id = self.stream_id
         if (head := await self._current_head()).visible_from != self._first:
-            raise RollUpsOutdated(stream_id)
+            raise Outdated
         # The merge comes first, so that a stream which cannot be rolled up is not archived and reported in every round.
         step = await rolling_up.prepare(context, stream_id, head, end, roll_up_ms)
         stop = step.command.before_version
@@ -371,7 +359,7 @@ class Removal:
         if step.merged.left_out:
             await self._reports.left_out(stream_id, head, step.merged)
             self._note_left_out(step.merged)
-        await self._announce(stop)
+        await self._losses.announce(stream_id, self._first, stop, self._behind, self._announced)
         command_bytes = step.found.names_bytes + rows_bytes(step.command.rows)
         await self._apply(_Cut(step.command, command_bytes, step.found.bytes))
         if self.waiting is None:
@@ -393,12 +381,6 @@ class Removal:
         while await self._archive_batch(end) < end:
             pass
 
-    async def _announce(self, end: int) -> None:
-        """Record and log, once, what subscriptions lose when the events before version `end` go."""
-        if (start := max(self._first, self._announced)) < end:
-            await self._losses.announce(self.stream_id, start, end, self._behind)
-            self._announced = end
-
     async def _cut(self, end: int, command: type[CutStream]) -> None:
         """Remove the events before version `end` with as few commands as possible."""
         context = self._context
@@ -408,7 +390,7 @@ class Removal:
             removing = command(context.name, stream_id, before_version, found.removed)
             await self._apply(_Cut(removing, found.names_bytes, found.bytes))
 
-        await self._announce(end)
+        await self._losses.announce(stream_id, self._first, end, self._behind, self._announced)
         at = self._first
         width = SCAN_LIMIT
         collected = Removable()
@@ -436,7 +418,7 @@ class Removal:
         if self._may_wait and is_whole:
             self.waiting = cut
             return
-        await self._context.submit(cut.command, self.stream_id, cut.command_bytes)
+        await self._context.submit(cut.command, self.stream_id, cut.command_bytes, self._as_of)
         self._removed(cut)
 
     def _removed(self, cut: _Cut) -> None:

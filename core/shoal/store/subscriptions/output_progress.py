@@ -5,9 +5,9 @@ from removing unsent events. An output reads its events without leases, so nothi
 unreachable.
 """
 
-# An output calls `prepare`, opens a `feed`, and repeats three steps: it gets a batch from `next`, sends it, and calls
-# `finish`. If `next` has nothing, it calls `wait`. While one batch is sent, the result of the previous one is
-# replicated (`_saving`), and the following one is read (`_reading`). At most one of each runs at a time.
+# A prepared output opens a `feed`, and repeats three steps: it gets a batch from `next`, sends it, and calls `finish`.
+# If `next` has nothing, it calls `wait`. While one batch is sent, the result of the previous one is replicated
+# (`_saving`), and the following one is read (`_reading`). At most one of each runs at a time.
 #
 # Reads within `copying()` check the events against their hashes, so that no altered event is passed on.
 
@@ -16,13 +16,22 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Final
 
 from shoal.errors import AlreadyExists, DatabaseCorrupt, NotFound
 from shoal.model.delivery.definitions import make_definition
 from shoal.model.delivery.selectors import compile_selector
 from shoal.model.delivery.settlement import REASON_CHARS
-from shoal.model.machine.commands import Definition, DeleteSubscription, Parked, ResetSubscription, Settle
+from shoal.model.machine.commands import (
+    Definition,
+    DeleteSubscription,
+    Parked,
+    RecreateSubscription,
+    ResetSubscription,
+    Settle,
+)
+from shoal.model.machine.feature_levels import SUBSCRIPTIONS_RECREATED
 from shoal.model.machine.subscriptions import (
     OUTPUT_PREFIX,
     Owner,
@@ -184,18 +193,15 @@ class OutputProgress:
         """The store's head when this node began to lead. No former leader can have sent a later event."""
 
     def is_prepared(self, name: str, pattern: str | None, after: int) -> bool:
-        """Whether the output has the subscription that `prepare` creates for these arguments."""
+        """Whether the output has the subscription that `restart` creates for these arguments."""
         known = self._context.memory.subscriptions.get(OUTPUT_PREFIX + name)
         return known is not None and known.definition == self._definition(pattern, after)
 
     def _definition(self, pattern: str | None, after: int) -> Definition:
         return make_definition("event_pattern" if pattern else "all", pattern, after, self._context.limits)
 
-    async def prepare(self, name: str, pattern: str | None, after: int) -> None:
-        """Create the output's subscription, which starts after position `after`. Raises ShoalError.
-
-        An existing subscription is kept if it has the same `pattern` and `after`, and is replaced otherwise.
-        """
+    async def restart(self, name: str, pattern: str | None, after: int) -> None:
+        """Give the output a new subscription, which starts after position `after`. Raises ShoalError."""
         context = self._context
         subscription = OUTPUT_PREFIX + name
         wanted = self._definition(pattern, after)
@@ -205,11 +211,19 @@ class OutputProgress:
                 f"the output needs the name {subscription!r} for its own subscription: "
                 "delete that subscription first"
             )
-        if known is None or known.definition != wanted:
-            if known is not None:
-                await self.remove(name)
-            command = create_for_output(context.name, name, wanted)
-            await context.submit(command, subscription, COMMAND_BYTES + len(wanted.selector))
+        submit = partial(context.submit, stream_id=subscription, size=COMMAND_BYTES + len(wanted.selector))
+        if context.leadership.feature_level >= SUBSCRIPTIONS_RECREATED:
+            await submit(create_for_output(context.name, name, wanted, RecreateSubscription))
+            return
+        # Two commands that are queued together nearly always share an entry, so that no removal comes between them.
+        deleting = submit(DeleteSubscription(context.name, subscription))
+        try:
+            creating = submit(create_for_output(context.name, name, wanted))
+            with suppress(NotFound):
+                await deleting
+            await creating
+        finally:
+            deleting.cancel()  # If a full disk refuses the new subscription, the present one stays.
 
     def reached(self, name: str) -> int:
         """Return the position through which the output has sent or parked its events, or 0 if it has not begun."""
@@ -240,7 +254,7 @@ class OutputProgress:
 
     @contextmanager
     def feed(self, name: str) -> Iterator[OutputFeed]:
-        """Open a reader of the events that the output connector `name` has yet to send. Call `prepare` first.
+        """Open a reader of the events that the output connector `name` has yet to send. It must be prepared.
 
         The reader starts at the output's checkpoint.
         """
@@ -266,7 +280,7 @@ class OutputProgress:
         subscription = OUTPUT_PREFIX + name
         known = context.memory.subscriptions.get(subscription)
         if known is None or known.owner is Owner.OUTPUT:
-            # Delete even if the subscription is not in memory yet. A cancelled call of `prepare` may already have
+            # Delete even if the subscription is not in memory yet. A cancelled call of `restart` may already have
             # submitted the command that creates it.
             with suppress(NotFound):
                 await context.submit(

@@ -37,6 +37,7 @@ from shoal.model.machine.commands import (
     SubscriptionCommand,
 )
 from shoal.model.machine.feature_levels import SELECTORS_CHANGE, require_level
+from shoal.model.machine.outdated import Outdated
 from shoal.model.machine.subscriptions import (
     Owner,
     SubscriptionChange,
@@ -169,10 +170,17 @@ class LocalSubscriptions(Subscriptions):
             fields["start_from"] = start_from
         return warn_of_selector((await self.create_or_find(name, fields))[0])
 
-    async def create_or_find(self, name: str, fields: Mapping[str, Any]) -> tuple[Subscription, bool]:
-        """Like `create`, but takes the fields as a mapping, and also returns whether the subscription is new."""
+    async def create_or_find(
+        self, name: str, fields: Mapping[str, Any], as_of: int | None = None
+    ) -> tuple[Subscription, bool]:
+        """Like `create`, but takes the fields as a mapping, and also returns whether the subscription is new.
+
+        If the subscription may have been deleted after the index `as_of`, raises NotFound with a current `as_of`.
+        """
         context = self._context
         check_subscription_name(name, context.limits)
+        if as_of is not None:
+            await context.read_barrier(None)
         if "type" not in fields:
             raise InvalidRequest(
                 "`type` is missing: specify how the subscription selects events", pointer="/type"
@@ -189,11 +197,18 @@ class LocalSubscriptions(Subscriptions):
         subscriptions = context.memory.subscriptions
         if name in subscriptions:
             requests.refuse_projection(requests.refuse_output(subscriptions[name]))
+            as_of = as_of if as_of is None else context.applied_index
         else:
             requests.require_room(context)
         size = COMMAND_BYTES + len(definition.selector)
         command = CreateSubscription(context.name, name, definition, options, given_names)
-        result = await self._submit(command, size)
+        try:
+            result: SubscriptionResult = await context.submit(command, name, size, as_of)
+        except Outdated:
+            detail = (
+                f"subscription {name!r} does not exist: to create it, repeat the request with this `as_of`"
+            )
+            raise NotFound(detail, subscription=name, as_of=context.applied_index) from None
         made = result.state.subscription
         if result.created:
             self._emit(
@@ -244,10 +259,12 @@ class LocalSubscriptions(Subscriptions):
         await warn_of_passed_events(context, state.definition, changed)
         return changed.subscription
 
-    async def unsubscribe(self, *key: str, check: Check | None = None) -> None:
+    async def unsubscribe(self, *key: str, check: Check | None = None, created_us: int | None = None) -> None:
         requests.check_key(key)
         await require_current(self._context, key[-1], check)
         state = requests.refuse_output(self._find(key))
+        if created_us not in (None, state.created_us):
+            raise subscription_not_found(state.name)
         of_type = state.definition.type if len(key) == 2 and key[0] else None
         await self._submit(DeleteSubscription(self._context.name, state.name, of_type, state.created_us))
         self._emit(telemetry.SUBSCRIPTION_DELETED, state.name)

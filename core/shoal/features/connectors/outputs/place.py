@@ -110,13 +110,13 @@ class Place:
             if ledger.history != store.history:
                 ledger = replace(ledger, sender=secrets.token_hex(8), history=store.history)
                 ledger = ledger.next_round(self.reached)
-        if not self.is_prepared:
+        await self._save(replace(self.saved, restart=not self.is_prepared, ledger=ledger))
+        if self.saved.restart:
+            await self._progress.restart(self._name, definition.stream_pattern, self.saved.after)
+            # The subscription holds the events from now on, so no removal can follow this check unnoticed.
             self.warnings.forget(_MAY_LACK)
             await self._note_gap(self.saved.after)
-        if self.saved.restart:
-            await self._progress.remove(self._name)
-        await self._save(replace(self.saved, restart=False, ledger=ledger))
-        await self._progress.prepare(self._name, definition.stream_pattern, self.saved.after)
+            await self._save(replace(self.saved, restart=False))
 
     async def follow(self, target_id: str | None, receipts: Mapping[str, Progress]) -> bool:
         """If the target was restored or replaced, continue from its receipt, or else send everything again.

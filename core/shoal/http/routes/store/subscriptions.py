@@ -32,9 +32,9 @@ from shoal.http.protocol.auth import Access
 from shoal.http.protocol.budget import FREE_BYTES
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.pacing import LARGE_BYTES, LargeResponse
-from shoal.http.protocol.params import NoQuery, ReadQuery
+from shoal.http.protocol.params import NoQuery, ReadQuery, whole
 from shoal.http.protocol.routing import Body, Response, RouteTable
-from shoal.model.capabilities import ACTIVE_CONSUMER, PULL_ID
+from shoal.model.capabilities import ACTIVE_CONSUMER, AS_OF, CREATED, PULL_ID
 from shoal.model.response_json import AllStats, Attended, Checkpoint, Processed, Replayed, Skipped
 from shoal.store.api import SubscriptionCheck
 from shoal.store.common.read_memory import charged_to
@@ -94,14 +94,17 @@ async def all_stats(call: Call, query: ReadQuery) -> web.StreamResponse:
         200: Response("The subscription already existed with the same definition", bodies.StoredSubscription),
     },
     Body(bodies.SentSubscription),
-    problems=(AlreadyExists, BodyTooLarge),
+    problems=(AlreadyExists, BodyTooLarge, NotFound),
+    headers=(AS_OF,),
 )
 async def create(call: Call, query: NoQuery) -> web.StreamResponse:
     """Create a subscription. Also succeeds if it exists with the same definition."""
     sent = await call.decoded(bodies.SentSubscription)
     _check_own(call.access, sent.type, sent.selector)
     try:
-        made, new = await call.store.subscriptions.create_or_find(call.subscription, sent.fields)
+        made, new = await call.store.subscriptions.create_or_find(
+            call.subscription, sent.fields, _number(call, AS_OF)
+        )
     except AlreadyExists as error:
         if call.access.patterns and call.subscription not in await own_names(call):
             # Replace the original error, which would reveal details of a subscription that the token may not use.
@@ -136,11 +139,24 @@ async def change(call: Call, query: NoQuery) -> web.StreamResponse:
     return call.respond(bodies.stored(changed))
 
 
-@ROUTES.add("DELETE", _ONE, "append", "Delete a subscription", Response("The subscription is deleted"))
+@ROUTES.add(
+    "DELETE",
+    _ONE,
+    "append",
+    "Delete a subscription",
+    Response("The subscription is deleted"),
+    headers=(CREATED,),
+)
 async def delete(call: Call, query: NoQuery) -> web.StreamResponse:
     """Delete a subscription and its parked events."""
-    await call.store.subscriptions.unsubscribe(call.subscription, check=_check_of(call))
+    await call.store.subscriptions.unsubscribe(
+        call.subscription, check=_check_of(call), created_us=_number(call, CREATED)
+    )
     return web.Response(status=204)
+
+
+def _number(call: Call, header: str) -> int | None:
+    return None if (text := call.header(header)) is None else whole(header, text)
 
 
 @ROUTES.add(
