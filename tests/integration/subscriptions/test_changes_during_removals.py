@@ -11,7 +11,7 @@ from itertools import count
 import pytest
 
 from shoal.errors import Unavailable
-from shoal.store.pipeline import decider
+from shoal.store.pipeline.redefinitions import Redefinitions
 from shoal.store.reads.retention_holds import lost_events
 from shoal.types import ANY_VERSION
 from tests.support.fixtures.nodes import events, inline_dependencies, opened, small
@@ -131,7 +131,7 @@ async def test_a_removal_that_is_always_outdated_says_so_and_removes_nothing(tmp
     async with opened(small(tmp_path), inline_dependencies()) as node:
         store = node.store("main")
         await store.streams.append("order", ANY_VERSION, events(5))
-        monkeypatch.setattr(decider.Decider, "is_outdated", lambda *_: True)
+        monkeypatch.setattr(Redefinitions, "outdate", lambda *_: True)
         with pytest.raises(Unavailable, match="try again") as caught:
             await REMOVALS[removal](store, "order")
         assert (caught.value.outcome, await readable(store, "order")) == ("not-applied", 5)

@@ -84,7 +84,9 @@ class ScriptedSubscriptions:
     async def list(self) -> list[Subscription]:
         return list(self.stored.values())
 
-    async def create_or_find(self, name: str, fields: Mapping[str, Any]) -> tuple[Subscription, bool]:
+    async def create_or_find(
+        self, name: str, fields: Mapping[str, Any], _as_of: int | None
+    ) -> tuple[Subscription, bool]:
         self._record("create_or_find", name, dict(fields))
         new = name not in self.stored
         return self.stored.setdefault(name, stored(name, fields["type"], fields.get("selector"))), new
@@ -100,7 +102,7 @@ class ScriptedSubscriptions:
         self._record("change", name, dict(fields))
         return await self.get(name)
 
-    async def unsubscribe(self, *key: str, check: SubscriptionCheck | None = None) -> None:
+    async def unsubscribe(self, *key: str, check: SubscriptionCheck | None = None, **_: Any) -> None:
         await self._run_check(key[-1], check)
         self._record("unsubscribe", *key)
 

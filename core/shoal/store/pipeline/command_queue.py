@@ -10,15 +10,16 @@ from collections.abc import Callable
 
 from shoal.base.clock import Clock
 from shoal.errors import NoLeader, ShoalError, ShuttingDown, Timeout, TooBusy
-from shoal.model.machine.commands import Append, Command, Settle
+from shoal.model.machine.commands import Append, Settle
 from shoal.model.machine.feature_levels import AS_OF_FORWARDED
-from shoal.model.machine.outdated import Outdated, Redefinition
+from shoal.model.machine.outdated import Outdated
 from shoal.store.common.loop import Loop
 from shoal.store.common.ports import Consensus
 from shoal.store.pipeline.condition_search import Conditions
 from shoal.store.pipeline.decider import Decider
 from shoal.store.pipeline.forwarding import Forwarding, Refused
 from shoal.store.pipeline.lanes import Lanes, Pending
+from shoal.store.pipeline.redefinitions import Redefinition
 
 SWEEP_MS = 50
 """The interval for checking deadlines, and for retrying commands that could not be forwarded."""
@@ -89,10 +90,14 @@ class CommandQueue:
         A leader has applied all earlier entries when it begins a new one, so nothing can come in between.
         """
         current: list[Pending] = []
-        ahead: list[Command] = []
+        ahead: list[Redefinition] = []
         for pending in batch:
             command = pending.command
-            if pending.as_of is not None and self._decider.is_outdated(command, pending.as_of, ahead):
+            if (
+                pending.as_of is not None
+                and (memory := self._decider.stores.get(command.store)) is not None
+                and self._decider.redefinitions.outdate(command, pending.as_of, memory, ahead)
+            ):
                 pending.fail(Outdated())
                 continue
             current.append(pending)

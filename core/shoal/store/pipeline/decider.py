@@ -17,9 +17,8 @@ database for that entry (its *read set*).
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import chain, groupby, takewhile
+from itertools import groupby
 from operator import attrgetter
 from typing import Any
 
@@ -34,10 +33,8 @@ from shoal.model.machine.commands import (
     ChangeTokens,
     Command,
     CreateStore,
-    CreateSubscription,
     CutStream,
     DeleteStream,
-    DeleteSubscription,
     DropStore,
     Origin,
     Proposal,
@@ -48,7 +45,6 @@ from shoal.model.machine.commands import (
 from shoal.model.machine.feature_levels import FIRST_LEVEL, require_supported
 from shoal.model.machine.head import Head
 from shoal.model.machine.machine import Change, EventsImported, StoreState, decide
-from shoal.model.machine.outdated import Redefinition, outdates
 from shoal.model.machine.plain_appends import decide_plain
 from shoal.model.machine.stored_ids import StoredId
 from shoal.model.machine.subscriptions import SubscriptionState
@@ -58,6 +54,7 @@ from shoal.raft.messages import Entry
 from shoal.store.common.ports import Applier, ApplyEntry, Need, Proposed, ReadSet, StoreChanges
 from shoal.store.pipeline.audit_log import Audited, Subject, subject_of
 from shoal.store.pipeline.lanes import Checked, Pending
+from shoal.store.pipeline.redefinitions import Redefinition, Redefinitions
 from shoal.store.pipeline.state_digest import check
 from shoal.store.state.memory import StoreMemory
 from shoal.types import Appended, AppendedMany, Query
@@ -66,8 +63,6 @@ HELD_COMMANDS = 512
 HELD_BYTES = 256 * 1024
 """Decided entries are collected up to these limits, because SQLite inserts rows much more cheaply in batches."""
 EMPTY_ENTRY_BYTES = 128
-REDEFINITIONS = 256
-"""How many are remembered. A command that was prepared before all of them counts as outdated."""
 
 _CATALOGUE = (CreateStore, DropStore, ChangeTokens)
 _store_of = attrgetter("store")
@@ -216,9 +211,7 @@ class Decider:
         """The time at which the last applied entry was proposed. Initially, the time of the last stored event."""
         self.committed: tuple[int, dict[str, int]] | None = None
         """The index of the last entry that SQLite has committed, and each store's position at that entry."""
-        self._redefinitions = deque[tuple[int, Redefinition]]()
-        self._forgotten = self._forgotten_deletes = 0
-        """After these indexes, `_redefinitions` lacks no redefinition, and no delete of a subscription."""
+        self.redefinitions = Redefinitions(0)
 
     def begin_after(self, index: int, term: int, level: int, time_us: int) -> None:
         """Resume applying after `index`, the last log entry in the database.
@@ -226,7 +219,8 @@ class Decider:
         `time_us` is the last event's timestamp.
         """
         self.time_us = time_us
-        self.applied_index = self.digested_index = self._forgotten = self._forgotten_deletes = index
+        self.applied_index = self.digested_index = index
+        self.redefinitions = Redefinitions(index)
         self.applied_term = term
         self.level = level
 
@@ -248,21 +242,6 @@ class Decider:
             # `position` belongs to the dropped store, so ignore it.
             if found is not None and index >= found.since:
                 found.forget(index, position)
-
-    def is_outdated(self, command: Command, as_of: int, ahead: Iterable[Command]) -> bool:
-        """Whether a command is outdated by an entry after index `as_of`, or by a command `ahead` of it in its own."""
-        if (memory := self.stores.get(command.store)) is None:
-            return False
-        is_create = isinstance(command, CreateSubscription)
-        if as_of < max(self._forgotten_deletes if is_create else self._forgotten, memory.since):
-            return True
-        later = takewhile(lambda each: each[0] > as_of, reversed(self._redefinitions))
-        return any(
-            isinstance(each, Redefinition)
-            and each.store == command.store
-            and outdates(each, command, memory.subscriptions)
-            for each in chain((change for _, change in later), ahead)
-        )
 
     # -- read sets -------------------------------------------------------------------------------
 
@@ -364,11 +343,7 @@ class Decider:
         if decision.change is not None:
             view.apply(index, decision.change)
             if isinstance(command, Redefinition):
-                self._redefinitions.append((index, command))
-                if len(self._redefinitions) > REDEFINITIONS:
-                    self._forgotten, oldest = self._redefinitions.popleft()
-                    if isinstance(oldest, DeleteSubscription):
-                        self._forgotten_deletes = self._forgotten
+                self.redefinitions.add(index, command)
         return decision.result
 
     def _decide_catalog(self, command: CatalogCommand, index: int, *, own: bool) -> None:

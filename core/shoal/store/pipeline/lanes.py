@@ -70,7 +70,7 @@ class Pending(msgspec.Struct, eq=False):
     - `place` is the command's sequence number in this node's queues.
     - `second_attempt` is true if the command frees space and is being retried after DiskFull. Its `size` is then 0, so
       that the byte limits do not delay it.
-    - `as_of` is the index of the log at which the sender looked at the subscriptions (shoal.model.machine.outdated).
+    - `as_of` is the index of the log at which the sender looked at the subscriptions (see `redefinitions`).
     """
 
     command: Command

@@ -14,7 +14,7 @@ from shoal.model.machine.commands import (
     ReportProjection,
 )
 from shoal.model.machine.outdated import Outdated
-from shoal.store.pipeline import decider
+from shoal.store.pipeline import redefinitions
 from shoal.types import ANY_VERSION, SubscriptionOptions
 from tests.support.fakes.sequencer_harness import SequencerHarness
 from tests.unit.store.pipeline.test_forwarding import Pair
@@ -73,7 +73,7 @@ async def test_only_a_delete_of_the_same_name_outdates_a_create():
 
 
 async def test_what_may_have_been_forgotten_counts(monkeypatch):
-    monkeypatch.setattr(decider, "REDEFINITIONS", 1)
+    monkeypatch.setattr(redefinitions, "REMEMBERED", 1)
     node = SequencerHarness()
     await apply(node, create(), create("b", "other"))
     assert await is_refused(node, REMOVAL, 0)
