@@ -12,8 +12,10 @@ that the peer has acknowledged, and those that a library or TLS has not passed o
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Hashable
 from contextvars import ContextVar
+from functools import partial
+from math import inf
 from types import TracebackType
 from typing import Any, Final
 
@@ -87,6 +89,59 @@ class Traffic:
         return self.trip_s or (self._whole._known_trip_s if self._whole else 0.0)  # noqa: SLF001 - the same class
 
 
+class Watch:
+    """Watches any number of exchanges for silence. They share a timer, which would cost more than a short call."""
+
+    def __init__(self) -> None:
+        self._watched: dict[Hashable, tuple[float, float, Callable[[], float], Callable[[], None]]] = {}
+        """For each key, this has the time of the next look, the step between looks, and the two functions."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._due_s = inf
+
+    def add(
+        self, key: Hashable, limit_s: float, left_s: Callable[[], float], on_silence: Callable[[], None]
+    ) -> None:
+        """Call `left_s` at least `LOOKS` times within the limit, and call `on_silence` once when no time is left."""
+        step_s = limit_s / LOOKS
+        due_s = asyncio.get_running_loop().time() + step_s
+        self._watched[key] = due_s, step_s, left_s, on_silence
+        if due_s < self._due_s:
+            self._look_at(due_s)
+
+    def discard(self, key: Hashable) -> None:
+        """Stop watching an exchange, if it is watched."""
+        self._watched.pop(key, None)
+
+    def close(self) -> None:
+        """Stop the timer."""
+        self._watched.clear()
+        self._look_at(inf)
+
+    def _look_at(self, due_s: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._due_s = due_s
+        self._timer = None if due_s == inf else asyncio.get_running_loop().call_at(due_s, self._look)
+
+    def _look(self) -> None:
+        now_s = max(asyncio.get_running_loop().time(), self._due_s)  # a timer may run a little early
+        for key, (due_s, step_s, left_s, on_silence) in [*self._watched.items()]:
+            # The function of an earlier exchange may have discarded this one.
+            if due_s > now_s or key not in self._watched:
+                continue
+            if (left := left_s()) > 0:
+                self._watched[key] = (
+                    now_s + min(left, max(step_s, _SHORTEST_STEP_S)),
+                    step_s,
+                    left_s,
+                    on_silence,
+                )
+            else:
+                del self._watched[key]
+                on_silence()
+        self._look_at(min((due_s for due_s, *_ in self._watched.values()), default=inf))
+
+
 class unless_silent:  # noqa: N801 - it is used like `asyncio.timeout`
     """Like `asyncio.timeout`, but the time begins again whenever the exchange moves.
 
@@ -95,29 +150,22 @@ class unless_silent:  # noqa: N801 - it is used like `asyncio.timeout`
 
     def __init__(self, limit_s: float, traffic: Traffic | None = None) -> None:
         self._limit_s = limit_s
-        self._step_s = max(limit_s / LOOKS, _SHORTEST_STEP_S)
+        self._watch = Watch()
         self._traffic = traffic or Traffic(whole=_CURRENT.get())
         self._timeout = asyncio.timeout(None)
 
     async def __aenter__(self) -> None:
         await self._timeout.__aenter__()
         self._token = _CURRENT.set(self._traffic)
-        loop = asyncio.get_running_loop()
-        self._began_s = loop.time()
-        self._timer = loop.call_later(min(self._limit_s, self._step_s), self._look)
+        left_s = partial(self._traffic.left_s, self._limit_s, asyncio.get_running_loop().time())
+        self._watch.add(self, self._limit_s, left_s, partial(self._timeout.reschedule, 0))
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._timer.cancel()
+        self._watch.close()
         _CURRENT.reset(self._token)
         await self._timeout.__aexit__(kind, error, trace)
-
-    def _look(self) -> None:
-        if (left_s := self._traffic.left_s(self._limit_s, self._began_s)) > 0:
-            self._timer = asyncio.get_running_loop().call_later(min(left_s, self._step_s), self._look)
-        else:
-            self._timeout.reschedule(0)
 
 
 def uses(sock: Any) -> None:

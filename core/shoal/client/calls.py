@@ -1,24 +1,25 @@
-"""Describes a call: its `Request`, and the client's `Options`, which set its time limits and retries."""
+"""Describes a call: its `Request`, each `Attempt`, and the client's `Options`, which set time limits and retries."""
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import AbstractAsyncContextManager
-from typing import NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
 
 from shoal.base import timeouts
 from shoal.base.clock import Clock
 from shoal.base.silence import Traffic, unless_silent
-from shoal.client.node_selection import NodePool
+from shoal.client.http_request import SendState
+from shoal.client.node_selection import Endpoint, NodePool
 from shoal.client.retry import Effect, RetryPolicy
-from shoal.errors import (
-    ShoalError,
-)
+from shoal.errors import ShoalError, Timeout
 from shoal.store.common.brief_calls import BRIEF
 from shoal.types import JSON, Consistency
+
+T = TypeVar("T")
 
 
 def ignore_tail_change(_change: ShoalError | None) -> None:
@@ -42,17 +43,6 @@ class Options(msgspec.Struct, frozen=True):
     def call_ms(self, default_ms: int = timeouts.RESPONSE_MS) -> int:
         """Return the time limit of a call."""
         return default_ms if self.timeout_ms is None else self.timeout_ms
-
-    def limit(self, began_ms: int, traffic: Traffic) -> AbstractAsyncContextManager[object]:
-        """Return the time limit for a wait of a call. By default, it begins again whenever `traffic` moves."""
-        left_s = (began_ms + self.call_ms() - self.clock.monotonic_ms()) / 1000
-        return unless_silent(left_s, traffic) if self.timeout_ms is None else asyncio.timeout(left_s)
-
-    def counted_from_ms(self, began_ms: int, traffic: Traffic) -> int:
-        """Return from when the time limit counts for a call that has waited for `traffic`."""
-        if self.timeout_ms is not None:
-            return began_ms
-        return max(began_ms, self.clock.monotonic_ms() - round(traffic.silent_s * 1000))
 
     @property
     def retry_ms(self) -> int:
@@ -106,3 +96,98 @@ class Request(NamedTuple):
     lingers: bool = False
     traffic: Traffic | None = None
     page_of: str = ""
+
+
+class Slots:
+    """Limits how many calls run at once. A call that finds a free slot pays less than for an `asyncio.Semaphore`."""
+
+    def __init__(self, count: int, options: Options) -> None:
+        self._free = count
+        self._options = options
+        self._waiting = deque[asyncio.Future[None]]()
+
+    def take(self) -> bool:
+        """Take a slot, and return whether one was free."""
+        if is_free := self._free > 0:
+            self._free -= 1
+        return is_free
+
+    async def wait(self, began_ms: int, traffic: Traffic) -> int:
+        """Wait for a slot after `take` has found none, and return from when the call's time limit counts.
+
+        By default, the limit begins again whenever the earlier calls move. Raises Timeout.
+        """
+        options = self._options
+        left_s = (began_ms + options.call_ms() - options.clock.monotonic_ms()) / 1000
+        self._waiting.append(turn := asyncio.Future[None]())
+        try:
+            async with (
+                unless_silent(left_s, traffic) if options.timeout_ms is None else asyncio.timeout(left_s)
+            ):
+                await turn
+        except BaseException as error:
+            if not turn.cancelled():  # The slot came at the same moment.
+                self.release()
+            if isinstance(error, TimeoutError):
+                message = (
+                    f"this call waited {options.call_ms()} ms for earlier ones; start fewer calls at once"
+                )
+                raise Timeout(message) from error
+            raise
+        if options.timeout_ms is not None:
+            return began_ms
+        return max(began_ms, options.clock.monotonic_ms() - round(traffic.silent_s * 1000))
+
+    def release(self) -> None:
+        """Pass a slot on to the call that has waited longest."""
+        while self._waiting:
+            if not (turn := self._waiting.popleft()).cancelled():
+                turn.set_result(None)
+                return
+        self._free += 1
+
+
+class Attempt(SendState, Generic[T], kw_only=True, eq=False):
+    """One attempt of a call, which a channel or a request carries to `node` within `limit_ms`.
+
+    The carrier sets `traffic`, `started_s` and `on_abandon`, and later calls `end`. That completes `waker`.
+    """
+
+    node: Endpoint
+    limit_ms: int
+    waker: asyncio.Future[None]
+    started_s: float = 0.0
+    on_abandon: Callable[[], object] = object
+    reports_silence: bool = False
+    """Whether the carrier also completes `waker` after `attempt_ms` of silence, so that the call need not watch it."""
+    has_ended: bool = False
+    outcome: T | BaseException | None = None
+    """None means that a channel has given the attempt back, and that the node has not applied it."""
+
+    @property
+    def since_s(self) -> float:
+        """From when silence counts. A request's traffic begins with its connection, and a channel's is older."""
+        return max(self.started_s, self.traffic.began_s)
+
+    def left_s(self) -> float:
+        """Return in how many seconds the time limit expires."""
+        left_s = self.traffic.left_s(self.limit_ms / 1000, self.started_s)
+        return (
+            self.started_s + self.limit_ms / 1000 - asyncio.get_running_loop().time()
+            if self.is_total
+            else left_s
+        )
+
+    def end(self, outcome: T | BaseException | None) -> None:
+        """Give the attempt its outcome, unless it has ended."""
+        if not self.has_ended:
+            self.has_ended = True
+            self.outcome = outcome
+            if not self.waker.done():
+                self.waker.set_result(None)
+
+    def abandon(self) -> None:
+        """Tell the carrier that nobody awaits the outcome, unless the attempt has ended."""
+        if not self.has_ended:
+            self.has_ended = True
+            self.on_abandon()

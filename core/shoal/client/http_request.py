@@ -15,12 +15,14 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
+import msgspec
+
 from shoal.base import timeouts
 from shoal.base.futures import cancel_and_wait, run_detached
 from shoal.base.portable.machine import IS_POSIX
 from shoal.base.portable.sockets import reset_at_close
 from shoal.base.processes import Home, own
-from shoal.base.silence import PIECE_BYTES, Traffic, pieces, unless_silent
+from shoal.base.silence import PIECE_BYTES, Traffic, Watch, pieces, unless_silent
 from shoal.base.transports import abort
 from shoal.client.http_messages import HISTORY, HttpRequest, Response
 from shoal.client.problems import error_of
@@ -42,17 +44,15 @@ _OTHER_HOST = frozenset({62, 64})
 """OpenSSL's error codes for a host name mismatch and an IP address mismatch in a certificate."""
 
 
-class SendState:
-    """Records how far a request has come. With `is_total`, its time limit also runs while it moves."""
+class SendState(msgspec.Struct, eq=False):
+    """Records how far a request has come."""
 
-    __slots__ = ("connected", "is_total", "traffic")
-
-    def __init__(self, whole: Traffic | None = None, *, is_total: bool = False) -> None:
-        self.is_total = is_total
-        self.connected = False
-        """Whether the request obtained a connection. If not, the node cannot have received it."""
-        self.traffic = Traffic(whole)
-        """Begins with the connection, and moves while a body is on its way, but not when a response is complete."""
+    traffic: Traffic
+    """Begins with the connection, and moves while a body is on its way, but not when a response is complete."""
+    is_total: bool = False
+    """Whether the time limit also runs while the request moves."""
+    connected: bool = False
+    """Whether the request obtained a connection. If not, the node cannot have received it."""
 
 
 class HttpExchange:
@@ -73,6 +73,7 @@ class HttpExchange:
         # These are the timeouts after which the client turns to another address. They follow the time that the latest
         # connection took, so that a slow link does not look like a dead node.
         self.short = timeouts.SHORT
+        self.watch = Watch()
         # This makes a forked child call `inherited`.
         own(self)
 
@@ -159,7 +160,7 @@ class HttpExchange:
         """
         import aiohttp
 
-        sending = sending or SendState(self.traffic)
+        sending = sending or SendState(Traffic(self.traffic))
         try:
             reply = await self._request(url, outgoing, timeout_ms, connect_ms, sending)
         except aiohttp.ConnectionTimeoutError as error:
@@ -231,7 +232,7 @@ class HttpExchange:
         import aiohttp
 
         timeout = aiohttp.ClientTimeout(sock_connect=connect_ms / 1000, sock_read=silence_ms / 1000)
-        sending = SendState()
+        sending = SendState(Traffic())
         try:
             async with (
                 asyncio.timeout(head_ms and head_ms / 1000) as beginning,

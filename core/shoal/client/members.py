@@ -98,6 +98,11 @@ class MemberDiscovery:
         """Return why `node` must not be used, as far as that is known."""
         return node.identity.objection(self._chosen) if node.identity and self._chosen else ""
 
+    def is_admitted(self, node: Endpoint) -> bool:
+        """Whether `node` is known to be of the chosen cluster, and to accept the token."""
+        is_known = node.identity is not None and node.identity.accepts and self._chosen is not None
+        return len(self._nodes) == 1 or (is_known and not self.objection(node))
+
     async def admit(self, node: Endpoint, timeout_ms: int, *, again: bool = False) -> None:
         """Raise Unavailable if `node` is of another cluster or refuses the token, and another address is better."""
         if len(self._nodes) == 1:

@@ -9,29 +9,30 @@ while a long response is arriving, a response that nobody awaits is due, or the 
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from functools import lru_cache
-from math import inf
+from functools import lru_cache, partial
 from urllib.parse import urlencode
 
 import msgspec
 
-from shoal.base import futures
-from shoal.base.silence import LOOKS
-from shoal.client.channel import EARLY_S, Channel, Opening
+from shoal.client.calls import Attempt
+from shoal.client.channel import Channel, Opening
 from shoal.client.http_messages import HttpRequest, Response
-from shoal.client.http_request import SendState, late
+from shoal.client.http_request import late
+from shoal.client.node_selection import Endpoint
+from shoal.errors import ShoalError
 from shoal.model import read_frames as frames
 from shoal.model.append_frames import encode
+
+Received = Callable[[Endpoint, Response], Response | ShoalError]
+"""Turns a node's response, of any status, into the outcome of an attempt."""
 
 
 @dataclass(slots=True)
 class _Read:
-    caller: asyncio.Future[Response | None]
-    sending: SendState
-    limit_s: float
+    attempt: Attempt[Response]
+    received: Received
     parts: list[bytes] = field(default_factory=list)
     left_bytes: int = 0
 
@@ -63,58 +64,39 @@ class ReadChannel(Channel):
         is_silent = self._reads and now_ms > self._silent_since_ms + self._patience_ms
         return self.accepts and not is_silent and len(self._reads) < frames.READS_IN_FLIGHT
 
-    async def send(
-        self, outgoing: HttpRequest, timeout_ms: int, sending: SendState, now_ms: int
-    ) -> Response | None:
-        """Return the response to a read, of any status, or None if the read must be sent as a request.
-
-        Raises Timeout as a request would.
-        """
+    def send(
+        self, outgoing: HttpRequest, attempt: Attempt[Response], received: Received, now_ms: int
+    ) -> bool:
+        """Take an attempt, which times out as a request would. Return False if it must be a request."""
         if not all(map(str.isascii, outgoing.params.values())):  # no valid parameter has other characters
-            return None
+            return False
         self._number += 1
         encoded = encode((self._number, outgoing.page_of, _query(*outgoing.params.items()), outgoing.history))
         if len(encoded) > frames.READ_BYTES:
-            return None
+            return False
         self.used_ms = now_ms
         if not self._reads:
             self._silent_since_ms = now_ms
         self._unsent.append(msgspec.Raw(encoded))
         self._wake_writer()
-        sending.connected = True
-        sending.traffic.began_s = sending.traffic.moved_s = self._loop.time()
-        sending.traffic.uses(self._socket)
-        read = self._reads[self._number] = _Read(self._loop.create_future(), sending, timeout_ms / 1000)
-        if (due_s := sending.traffic.began_s + read.limit_s / LOOKS) < self._timer_s:
-            self._check_at(due_s)
-        try:
-            return await read.caller
-        except TimeoutError as error:
-            self._close_if_abandoned()
-            raise late(self.node.url, timeout_ms, outgoing, sending) from error
-        except asyncio.CancelledError:
-            self._close_if_abandoned()
-            raise
+        attempt.connected = True
+        attempt.started_s = attempt.traffic.began_s
+        attempt.on_abandon = self._close_if_abandoned
+        attempt.traffic.uses(self._socket)
+        self._reads[self._number] = _Read(attempt, received)
+        time_out = partial(self._time_out, attempt, outgoing)
+        self._watch.add(attempt, attempt.limit_ms / 1000, attempt.left_s, time_out)
+        return True
 
-    def _check(self) -> None:
-        now_s = self._loop.time()
-        next_s = inf
-        for read in self._reads.values():
-            traffic = read.sending.traffic
-            left_s = traffic.left_s(read.limit_s)
-            if read.sending.is_total:
-                left_s = traffic.began_s + read.limit_s - now_s
-            if left_s <= EARLY_S:
-                futures.fail(read.caller, TimeoutError())
-            else:
-                next_s = min(next_s, now_s + min(left_s, read.limit_s / LOOKS))
-        self._check_at(next_s)
+    def _time_out(self, attempt: Attempt[Response], outgoing: HttpRequest) -> None:
+        attempt.end(late(self.node.url, attempt.limit_ms, outgoing, attempt))
+        self._close_if_abandoned()
 
     def _close_if_abandoned(self) -> None:
         """Break the connection as soon as nobody awaits its responses, which makes the node cancel those reads."""
-        if any(read.caller.done() for read in self._reads.values()):
+        if any(read.attempt.has_ended for read in self._reads.values()):
             self._stop_accepting()
-            if all(read.caller.done() for read in self._reads.values()):
+            if all(read.attempt.has_ended for read in self._reads.values()):
                 self.close()
 
     def _opened(self, socket: object) -> None:
@@ -143,10 +125,10 @@ class ReadChannel(Channel):
         newest = max((part.number for part in responses.parts), default=0)
         for number, read in self._reads.items():
             if is_full or number > newest:
-                read.sending.traffic.uses(self._socket)
-                read.sending.traffic.moved()
+                read.attempt.traffic.uses(self._socket)
+                read.attempt.traffic.moved()
             else:
-                read.sending.traffic.uses(None)
+                read.attempt.traffic.uses(None)
         return True
 
     def _take(self, part: frames.Part, headers: dict[str, str]) -> bool:
@@ -159,7 +141,10 @@ class ReadChannel(Channel):
         if not part.left_bytes:
             del self._reads[part.number]
             response = Response(part.status, headers | part.headers, b"".join(read.parts))
-            futures.resolve(read.caller, None if part.status == frames.SEND_REQUEST else response)
+            self._watch.discard(read.attempt)
+            read.attempt.end(
+                None if part.status == frames.SEND_REQUEST else read.received(self.node, response)
+            )
         return True
 
     def _finish_all(self) -> None:
@@ -167,5 +152,6 @@ class ReadChannel(Channel):
             self.refused = True
         # A read may run twice, and the request will show whether the node has failed, or only this connection.
         for read in self._reads.values():
-            futures.resolve(read.caller, None)
+            self._watch.discard(read.attempt)
+            read.attempt.end(None)
         self._reads.clear()

@@ -183,10 +183,12 @@ async def test_a_decision_saves_no_snapshot_in_another_history(site, store, monk
 
 async def test_a_client_that_only_decides_uses_the_channel(site, monkeypatch) -> None:
     sent, send = [], AppendChannel.send
-    monkeypatch.setattr(AppendChannel, "send", lambda *arguments: sent.append(send(*arguments)) or sent[-1])
+    monkeypatch.setattr(
+        AppendChannel, "send", lambda *arguments: sent.append(arguments[-1]) or send(*arguments)
+    )
     async with shoal.connect(site.url, attempt_ms=30_000) as store:
         await store.decide("s", Count, lambda _: ONE)
-    assert [each.result().version for each in sent] == [KEPT]
+    assert [each.outcome.version for each in sent] == [KEPT]
 
 
 async def test_each_thread_keeps_the_history_of_its_own_decision(site) -> None:

@@ -15,7 +15,6 @@ import pytest
 import shoal
 from shoal import ANY_VERSION, NO_STREAM, NewEvent, telemetry
 from shoal.client import appends as client_appends
-from shoal.client.attempts import Attempt
 from shoal.client.retry import RetryPolicy
 from shoal.client.transport import HttpTransport
 from shoal.errors import ShoalError, Unauthorized
@@ -61,14 +60,13 @@ async def close_code(socket):
 @pytest.fixture
 def requests(monkeypatch):
     """The paths of the appends that clients have sent as requests."""
-    seen, resume = [], HttpTransport.resume
+    seen, send = [], HttpTransport.send
 
-    def noting(transport, request, began_ms, first):
-        if request.method == "POST" and not isinstance(first, Attempt):
-            seen.append(request.path)
-        return resume(transport, request, began_ms, first)
+    def noting(transport, request, attempt):
+        seen.append(request.path)
+        return send(transport, request, attempt)
 
-    monkeypatch.setattr(HttpTransport, "resume", noting)
+    monkeypatch.setattr(HttpTransport, "send", noting)
     return seen
 
 

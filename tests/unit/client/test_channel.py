@@ -218,6 +218,7 @@ async def opened(store, node):
     with pytest.MonkeyPatch.context() as patch:
         # After one slow attempt, the client would stay with another node.
         patch.setattr(transport, "options", replace(transport.options, **PATIENT))
+        patch.setattr(transport, "client", transport.client._replace(options=transport.options))
         await eventually(lambda: store.streams.append("a", ANY_VERSION, [NewEvent("t", 1)]), equal_to(0))
     node.silent = True
     node.frames.clear()
