@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from tests.support.promises.apart import apart
-from tests.support.promises.search import Report, search
+from tests.support.promises.mutants import MUTANTS, broken_by
+from tests.support.promises.search import APPENDED, QUICK, Report, search
 from tests.support.promises.world import DELAY_MS, Setting
 
-APPENDED = ("append",) * 3
 PARKED = (*APPENDED, "pull: x 1", "park: x")
 REPLAYED = (*PARKED, "replay")
 DEEP_STATES = 10_000
@@ -21,13 +21,16 @@ def _require_kept(report: Report, least_states: int) -> None:
     assert report.states >= least_states
 
 
-def test_a_removal_at_any_moment_of_a_delivery_keeps_the_promises() -> None:
-    _require_kept(apart(search, Setting(), 1, ("delete", "force"), start=APPENDED), 25)
+@pytest.mark.parametrize("name", QUICK)
+def test_one_disturbance_at_any_moment_keeps_the_promises(name: str) -> None:
+    setting, kinds, start = QUICK[name]
+    _require_kept(apart(search, setting, 1, kinds, start=start), 25)
 
 
-def test_a_failure_or_a_removal_during_a_replay_keeps_the_promises() -> None:
-    start = (*APPENDED, "pull: x 3", "park last: x", "replay")
-    _require_kept(apart(search, Setting(), 1, ("retry", "park", "scavenge"), start=start), 25)
+@pytest.mark.slow
+@pytest.mark.parametrize("mutant", MUTANTS)
+def test_the_quick_searches_find_a_deliberate_fault(mutant: str) -> None:
+    assert apart(broken_by, mutant)
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ OF_EACH_EVENT: Final = (
     delivery.one_holder,
     delivery.attempts,
     delivery.answers,
+    delivery.outdated_leases,
     delivery.no_repeat,
     delivery.stays_parked,
     completeness.at_rest,
@@ -24,6 +25,7 @@ OF_EACH_EVENT: Final = (
 )
 OF_THE_WHOLE: Final = (
     delivery.limit_in_flight,
+    delivery.leases_end,
     completeness.end_of_protection,
     completeness.losses,
     completeness.nothing_left,

@@ -66,8 +66,16 @@ def _is_settled(facts: Facts, life: Life, call: Call) -> bool:
 
 
 def losses(facts: Facts) -> Iterator[Violation]:
-    """`$retention` counts each event that was removed and never finished, and none that was not needed."""
-    call = facts.history.of("losses")[-1]
+    """`$retention` counts each event that was removed and never finished, and none that was not needed.
+
+    An event in flight is counted as soon as it is given back, and not only when a consumer asks for it again.
+    """
+    *earlier, last = facts.history.of("losses")
+    for call in (*(each for each in earlier if each.given.get("given_back")), last):
+        yield from _losses_in(facts, call)
+
+
+def _losses_in(facts: Facts, call: Call) -> Iterator[Violation]:
     removed = [life for life in facts.lives.values() if life.removals]
     unfinished = (life for life in removed if life.may_be_finished == NEVER)
     lost = [
@@ -113,8 +121,12 @@ def caught_up(facts: Facts, life: Life) -> Iterator[Finding]:
         if awaits(call, life) and life.is_due_until(call.ended):
             yield "caught up", "is unprocessed, but wait_for returns", call
     for call in facts.history.of("stats"):
-        if not any(call.result.values()) and life.append.ended < call.began and life.is_due_until(call.ended):
+        if not _shows_work(call) and life.append.ended < call.began and life.is_due_until(call.ended):
             yield "caught up", "is unprocessed, but there is no lag and nothing is parked", call
+
+
+def _shows_work(stats: Call) -> bool:
+    return bool(stats.result["lag"] or stats.result.get("parked"))
 
 
 def nothing_left(facts: Facts) -> Iterator[Violation]:

@@ -8,7 +8,7 @@ from itertools import combinations, pairwise
 from shoal.errors import LeaseExpired
 from tests.support.promises.facts import Facts, Finding, Violation, awaits
 from tests.support.promises.history import NEVER, Call
-from tests.support.promises.lives import INTERRUPTING, Handout, Life, earlier_handouts, first
+from tests.support.promises.lives import FINISHING, INTERRUPTING, Handout, Life, earlier_handouts, first
 
 
 def order(facts: Facts, life: Life) -> Iterator[Finding]:
@@ -86,6 +86,30 @@ def _is_only_late(facts: Facts, life: Life, handout: Handout, answer: Call) -> b
     )
 
 
+def outdated_leases(facts: Facts, life: Life) -> Iterator[Finding]:
+    """While another consumer holds the event, an earlier lease can be neither answered nor extended."""
+    for old, new in combinations(life.handouts, 2):
+        extensions = [call for call in facts.history.of("extend") if call["event"] == old.leased]
+        # An acknowledgement by position names no lease.
+        for call in filter(None, [old.tried("ack", "skip", "retry", "park"), *extensions]):
+            is_taken = old.consumer != new.consumer and old.pull.ended < new.pull.began
+            is_held = new.pull.ended < call.began and call.ended < min(new.may_end, life.may_be_gone)
+            if is_taken and is_held and not call.error and not _may_be_finished_before(facts, life, call):
+                yield (
+                    "outdated",
+                    f"is held by {new.consumer}, but the lease of {old.consumer} is accepted",
+                    call,
+                )
+
+
+def _may_be_finished_before(facts: Facts, life: Life, call: Call) -> bool:
+    """Return whether another call may have finished the event. Then any lease passes for the repeat of a request."""
+    others = (each.tried(*FINISHING) for each in life.handouts if each.answer is not call)
+    return first(each.began for each in others if each) < call.ended or facts.happens(
+        ("discard",), life.append.began, call.ended
+    )
+
+
 def no_repeat(facts: Facts, life: Life) -> Iterator[Finding]:
     """What is durably acknowledged or skipped, or removed, is not handed out."""
     answers = [
@@ -128,3 +152,24 @@ def limit_in_flight(facts: Facts) -> Iterator[Violation]:
         held = sum(start <= pull.ended < end for start, end in spans)
         if held > facts.options.max_in_flight:
             yield Violation("in flight", f"{held} events are held", pull, None)
+
+
+def leases_end(facts: Facts) -> Iterator[Violation]:
+    """An event is no longer in flight once it is answered or given back, as when an earlier one of its stream fails."""
+    handouts = [each for life in facts.lives.values() for each in life.handouts]
+    for call in facts.history.of("stats"):
+        if facts.happens(("pull",), call.began, call.ended):
+            continue  # The pull may have leased events that it never returns.
+        held = sum(each.pull.ended < call.began and not _has_ended(facts, each, call) for each in handouts)
+        if (counted := call.result.get("in_flight", 0)) > held:
+            yield Violation(
+                "lease", f"{counted} events are in flight, but at most {held} are held", call, None
+            )
+
+
+def _has_ended(facts: Facts, handout: Handout, call: Call) -> bool:
+    answer = handout.did("ack", "skip", "retry", "park")
+    if answer and answer.ended < call.began and not facts.may_be_forgotten(answer, call.ended):
+        return True
+    # A lease that has timed out comes back to life when its consumer responds again.
+    return handout.revoked_by < min(call.began, handout.may_time_out)

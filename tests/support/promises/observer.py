@@ -135,10 +135,13 @@ class Observer:
                         after = event.position
                 await pause()
 
-    async def losses(self) -> list[LossRecord]:
-        """Read the records of lost events, by the fields that docs/reference/retention.md describes."""
+    async def losses(self, *, given_back: bool = False) -> list[LossRecord]:
+        """Read the records of lost events, by the fields that docs/reference/retention.md describes.
+
+        `given_back` says that no consumer holds an event any longer, and that none is removed from here on.
+        """
         streams = self.store.streams
-        with self.history.record("losses") as call:
+        with self.history.record("losses", given_back=given_back or None) as call:
             events = (
                 await streams.read("$retention", count=None) if await streams.exists("$retention") else []
             )
@@ -228,7 +231,7 @@ class Observer:
         """Return whether the statistics show no event that is due or in flight."""
         with self.history.record("stats") as call:
             stats = await self.store.subscriptions.stats(NAME)
-            call.result = {"lag": stats.lag, "parked": stats.parked}
+            call.result = {"lag": stats.lag, "parked": stats.parked, "in_flight": stats.in_flight}
         return not (stats.lag or stats.in_flight or stats.waiting)
 
     async def wait_for(self, timeout_ms: int = 0, stream: str | None = None) -> None:

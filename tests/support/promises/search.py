@@ -26,6 +26,14 @@ TINY: Final = {
 
 Path = tuple[str, ...]
 
+APPENDED: Final = ("append",) * 3
+QUICK: Final[dict[str, tuple[Setting, tuple[str, ...], Path]]] = {
+    "removal": (Setting(), ("delete", "force"), APPENDED),
+    "replay": (Setting(), ("retry", "park", "scavenge"), (*APPENDED, "pull: x 3", "park last: x", "replay")),
+    "handover": (Setting("xy", "aa"), ("retry", "timeout", "failover"), ("append", "append", "pull: x 2")),
+}
+"""The searches of `make test`. Each has a setting, the kinds of its one disturbance, and its first steps."""
+
 
 @dataclass
 class Report:

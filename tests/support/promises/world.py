@@ -182,7 +182,11 @@ class World:
         await self._observer.is_idle()
         if not self._setting.lazy:  # The wait would store the lazy acknowledgements.
             await self._observer.wait_for()
-        await come_to_rest(self._observer, self._hands, self._setting.events[0], self._let_delays_pass)
+        for consumer in self._hands:
+            await self._observer.leave(consumer)
+        await _until_idle()
+        await self._observer.losses(given_back=True)
+        await come_to_rest(self._observer, (), self._setting.events[0], self._let_delays_pass)
         await self._observer.losses()
 
     # -- steps -----------------------------------------------------------------------------------

@@ -1,0 +1,59 @@
+"""Deliberate faults in the delivery code. The quick searches must find each of them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+from unittest import mock
+
+from shoal.model.delivery.lease_tokens import Lease
+from shoal.model.delivery.lease_validation import LeaseChecks
+from shoal.model.delivery.transitions import Transitions
+from shoal.model.delivery.window import Item
+from shoal.store.subscriptions.parked import ParkedTable
+from shoal.store.subscriptions.waits import Waits
+from tests.support.promises.search import QUICK, search
+
+_has_replays = Waits._has_replays
+_fail = Transitions.fail
+_begin_wait = Transitions._begin_wait
+_is_valid = LeaseChecks._is_valid
+
+
+def _keep_streams_clear(self: ParkedTable, _streams: Iterable[str]) -> None:
+    self._is_empty = False
+
+
+async def _ignore_replays(self: Waits, *arguments: Any) -> bool:
+    await _has_replays(self, *arguments)
+    return False
+
+
+def _fail_alone(self: Transitions, *arguments: Any) -> None:
+    with mock.patch.object(Transitions, "_release_later_events"):
+        _fail(self, *arguments)
+
+
+def _accept_former_leases(self: LeaseChecks, lease: Lease, item: Item) -> bool:
+    return _is_valid(self, lease, item) or (lease.generation == self._generation and lease.term < self._term)
+
+
+def _take_back_in_silence(self: Transitions, item: Item) -> None:
+    with mock.patch.object(Item, "given_back"):
+        _begin_wait(self, item)
+
+
+MUTANTS: Final = {
+    "a stream stays marked as clear of parked events": (ParkedTable, "forget", _keep_streams_clear),
+    "a wait ignores replays": (Waits, "_has_replays", _ignore_replays),
+    "a nack leaves the stream's later events leased": (Transitions, "fail", _fail_alone),
+    "a former leader's lease outlasts a redelivery": (LeaseChecks, "_is_valid", _accept_former_leases),
+    "a removed event is given back without a record": (Transitions, "_begin_wait", _take_back_in_silence),
+}
+
+
+def broken_by(mutant: str) -> set[str]:
+    """Return the promises that the quick searches find broken with this fault."""
+    with mock.patch.object(*MUTANTS[mutant]):
+        reports = [search(setting, 1, kinds, start=start) for setting, kinds, start in QUICK.values()]
+    return {promise for report in reports for promise in report.broken}
