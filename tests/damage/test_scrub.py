@@ -18,6 +18,7 @@ from shoal.node import scrub as scrub_module
 from shoal.node.scrub import Scrub
 from shoal.node.scrub_schedule import DAY_MS, Schedule, finished_at
 from shoal.storage.dependencies import Dependencies
+from shoal.storage.transfer.compaction import compaction_findings
 from shoal.storage.verify import Effect, GradualCheck
 from shoal.system.node_files import PROGRESS_FILE
 from shoal.testing.clock import START_US, FakeClock
@@ -200,7 +201,7 @@ async def test_a_resting_check_does_not_pin_the_wal_and_ignores_a_dropped_store(
 
 
 @pytest.mark.slow
-async def test_a_check_continues_in_the_new_files_after_a_compaction(tmp_path):
+async def test_a_check_continues_after_a_compaction(tmp_path):
     board = Board(tmp_path)
     await board.fill(600)
     async with board.running() as node:
@@ -210,12 +211,14 @@ async def test_a_check_continues_in_the_new_files_after_a_compaction(tmp_path):
         for _ in range(6):
             await board.wake()
         await node.store("main").streams.delete("gone", hard=True)
-        while node.engine.directory.name == "g1":
+        while not compaction_findings(node.engine):
             await commit(node)
-        await board.change("../g2/main-*.db", "UPDATE event SET data = x'31' WHERE position = 1")
+    await board.change("main-*.db", "UPDATE event SET data = x'31' WHERE position = 600")
+    async with board.running() as node:
+        assert node.engine.stores["main"].db.can_shrink
         await board.run_for(HOUR_S)
         assert board.scrub.finished_us is not None
-    assert set(board.found) == {("main", Effect("altered", (1, 1)))}
+    assert set(board.found) == {("main", Effect("altered", (600, 600)))}
 
 
 async def test_trouble_that_is_not_damage_postpones_the_check(tmp_path, monkeypatch):

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
-from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING
 
@@ -41,7 +40,7 @@ from shoal.storage.eraser import Eraser
 from shoal.storage.journal.cache import JournalCache
 from shoal.storage.journal.journal import Journal
 from shoal.storage.series.summaries_db import SummariesDb
-from shoal.storage.transfer.compaction import Compaction
+from shoal.storage.transfer.compaction import compaction_findings
 from shoal.store.common.ports import Consensus
 from shoal.store.pipeline.sequencer import Sequencer
 
@@ -70,7 +69,7 @@ class Parts:
     free_space: FreeSpace
     damage: NodeDamage
     files_lock: asyncio.Lock
-    """Held to keep the database files from being replaced."""
+    """Held while the database files are verified, so that only one verification reads them at a time."""
     # This gives what the node knows of the cluster's other members.
     others: Callable[[], Others]
     has_databases: Callable[[], bool]
@@ -89,7 +88,6 @@ class Jobs:
         self._parts = parts
         dependencies = parts.dependencies
         engine = parts.engine
-        layout = layout_of(parts.config)
         self.clock_watch = ClockWatch(dependencies.clock, parts.workplace)
         self.archives = NodeArchives(
             parts.config.archives,
@@ -113,19 +111,6 @@ class Jobs:
             state=self._growth_state,
             commit=parts.commit,
         )
-        # This copies database files of the first release, which cannot shrink in place.
-        self.compaction = Compaction(
-            dependencies.files,
-            layout,
-            engine,
-            parts.journal,
-            parts.writer,
-            parts.readers,
-            parts.free_space,
-            files_lock=parts.files_lock,
-            make_worker=partial(dependencies.workers, "copying", 1),
-            failed=parts.failed,
-        )
         # This verifies the databases about once a month, to find damage before a read does.
         self._scrub = Scrub(
             engine,
@@ -136,8 +121,9 @@ class Jobs:
             damaged=parts.damage.report_effect,
         )
         # This erases what hard-deleted streams and dropped stores have left in the files.
+        self.eraser = Eraser(dependencies.files, layout_of(parts.config), engine)
         self.erasure = Erasure(
-            Eraser(dependencies.files, layout, engine),
+            self.eraser,
             engine,
             parts.writer,
             parts.journal,
@@ -159,7 +145,6 @@ class Jobs:
             *filter(None, [self.forks, forked]),
             self.backups,
             self._growth,
-            self.compaction,
             self._scrub,
             self.erasure,
         )
@@ -179,7 +164,8 @@ class Jobs:
     async def findings(self, *, names: bool) -> list[Finding]:
         """Return the findings and the failures of all jobs. Streams are named only with `names`."""
         found = await asyncio.gather(*(job.findings(names=names) for job in self._started))
-        return [*chain(*found), *self._parts.workplace.failures.findings(names=names)]
+        failures = self._parts.workplace.failures.findings(names=names)
+        return [*chain(*found), *compaction_findings(self._parts.engine), *failures]
 
     async def close(self) -> None:
         """Close the jobs that were started, even if closing one of them fails."""
@@ -208,9 +194,9 @@ class Jobs:
         }
 
     async def _discard_copies(self) -> None:
-        # The cached summaries of series and an unfinished compaction may still hold data that is being erased.
+        # The cached summaries of series and an unfinished Raft snapshot may still hold data that is being erased.
         await run_job(self._parts.threads.summaries, self._parts.summaries_db.erase)
-        await run_job(self._parts.threads.helper, self.compaction.discard_unfinished)
+        await run_job(self._parts.threads.helper, self.eraser.discard_snapshot)
 
     def _growth_state(self) -> NodeState:
         parts = self._parts

@@ -507,7 +507,7 @@ class Node:
         """
         from shoal.storage.transfer.importer import Importer  # late, because a single node never needs it
 
-        self.jobs.compaction.stop_for_install()
+        self.jobs.eraser.keep_snapshot()
         return Importer(
             self.dependencies.files, self._layout, self._journal.identity, vfs=self.dependencies.vfs
         )

@@ -62,7 +62,7 @@ class Scrub(Job):
     """The background verification of one node.
 
     `damaged` receives the name of a store, which is empty for the catalogue, and what is wrong with it. `files_lock`
-    keeps the databases from being replaced, and is held for one step at a time.
+    keeps other verifications from reading at the same time, and is held for one step at a time.
     """
 
     def __init__(
@@ -180,7 +180,7 @@ class Scrub(Job):
     async def _step(self, worker: Worker, place: _Place) -> None:
         path = self._files().get(place.store)
         if path is not None:
-            # A compaction or a copy from another node makes a new generation, whose rows may have other keys.
+            # A copy from another node makes a new generation, whose rows may have other keys.
             file = f"{self._engine.directory.name}/{path.name}"
             if file != place.file:
                 await self._end_check(worker)

@@ -7,6 +7,7 @@
 
 from __future__ import annotations
 
+import threading
 from contextlib import suppress
 from pathlib import Path
 from typing import Literal
@@ -14,7 +15,7 @@ from typing import Literal
 import msgspec
 
 from shoal.storage.disk.files import Files
-from shoal.storage.disk.generation import DataLayout, write_atomically
+from shoal.storage.disk.generation import DataLayout, next_generation, write_atomically
 from shoal.storage.engine.damage import Damage, is_corrupt
 from shoal.storage.engine.engine import CHECKED_BYTES, Engine
 from shoal.storage.engine.soundness import check_file
@@ -23,6 +24,7 @@ from shoal.storage.engine.sweep import Sweep
 from shoal.storage.recovery import remove_tree
 from shoal.storage.tables.database import Database
 from shoal.storage.tables.oversized import placeholder
+from shoal.storage.transfer.install import empty
 from shoal.system.node_files import ERASED
 from shoal.types import MAX_VERSION
 
@@ -51,6 +53,8 @@ class Eraser:
         """Maps the name of each file that has tombstones to their number, or to MAX_VERSION if it is damaged."""
         self._sweeps: dict[Database, Sweep] = {}
         self.erased = Erased()
+        self._snapshot_lock = threading.Lock()
+        self._keeps_snapshot = False
 
     def load(self) -> bool:
         """Return whether something awaits erasure that the journal may not show.
@@ -93,8 +97,8 @@ class Eraser:
     def step(self) -> Progress | Damage:
         """Do a short part of the work on the databases, or return the damage that prevents it."""
         engine = self._engine
-        # The last two conditions mean that the databases are being copied.
-        if engine.damage or engine.pinned or engine.copied_after != MAX_VERSION:
+        # `pinned` means that the databases are being copied.
+        if engine.damage or engine.pinned:
             return "blocked"
         for name, store in engine.stores.items():
             sweep = self._sweeps.get(store.db)
@@ -128,6 +132,20 @@ class Eraser:
                     return damage
             self._sweeps[database] = Sweep(database, self._engine.settings.vfs)
         return "working" if self._sweeps[database].step() else "blocked"
+
+    def keep_snapshot(self) -> None:
+        """Leave the next generation alone from now on, because a Raft snapshot is being received there."""
+        with self._snapshot_lock:
+            self._keeps_snapshot = True
+
+    def discard_snapshot(self) -> None:
+        """Remove a Raft snapshot that an earlier process began to receive, unless it is in use."""
+        later = next_generation(self._engine.directory.name)
+        with self._snapshot_lock:
+            for directory in (self._layout.directory(later), *self._layout.others(later)):
+                if directory.exists() and not self._keeps_snapshot:
+                    empty(self._files, directory)
+                    self._files.sync_dir(directory)
 
     def remove_set_aside(self) -> None:
         """Remove the quarantined files, and the oversized payloads to which no row refers."""

@@ -8,6 +8,7 @@ db/g1/catalog.db  main-2.db ...   (a store's own `data_dir` holds its file inste
 db/g1/DAMAGE              the damaged parts of these databases, if any are known
 db/g2/                    a generation that is being received as a Raft snapshot
 db/INSTALL                intent record for switching to that generation
+db/compacting             the temporary copy of a database that is being compacted
 db/quarantine-1/          a damaged generation, kept for inspection
 """
 
@@ -74,6 +75,7 @@ from shoal.storage.journal.segment import Identity
 from shoal.storage.journal.segment_files import SegmentFiles
 from shoal.storage.node_setup import read_setup
 from shoal.storage.tables.database import open_connection, read_meta
+from shoal.storage.transfer.compaction import compact, remove_copies
 from shoal.storage.transfer.install import AWAITING_COPY, INSTALL, complete, empty, pending_install
 from shoal.system.node_files import CACHE, LOCK_FILE
 from shoal.system.ownership import prepare_file, reason_of
@@ -184,15 +186,17 @@ def recover(config: Config, dependencies: Dependencies, layout: DataLayout, rese
         floor_bytes=reserve.floor_bytes,
     )
     try:
+        # This comes first, because the copy of an interrupted compaction may have filled the disk.
+        interrupted = remove_copies(dependencies.files, layout)
         if _is_cache(config, dependencies.files):
             attempt = partial(_open_cache, attempt, dependencies.files, layout)
         try:
-            return attempt()
+            opened = attempt()
         except Exception as error:
             if not is_disk_full(error) or not reserve.held:
                 raise
             reserve.release()
-            return attempt()
+            opened = attempt()
     except (JournalCorrupt, DatabaseCorrupt, BrokenDirectory) as error:
         advice = advise(Damaged(), read_setup(config, dependencies.installation))
         raise type(error)(f"{error.detail}. {advice}", **error.facts) from error
@@ -208,6 +212,8 @@ def recover(config: Config, dependencies: Dependencies, layout: DataLayout, rese
         raise DiskFull(
             f"{config.data_dir}: {free:,} bytes are free, too few to start; free some space, then start again"
         ) from error
+    compact(dependencies.files, layout, opened.engine, interrupted=interrupted)
+    return opened
 
 
 def _is_cache(config: Config, files: Files) -> bool:
@@ -387,7 +393,7 @@ def _opened(journal: Journal, engine: Engine, notes: list[str], *, witness: bool
 
 
 def _remove_interrupted_copy(files: Files, layout: DataLayout, generation: str, journal: Journal) -> None:
-    """Remove the files left by an interrupted local copy of the databases.
+    """Remove the files left by an interrupted local copy of the databases, with which releases up to 0.9 compacted.
 
     A partly received Raft snapshot is kept, because its transfer can be resumed.
     """

@@ -194,7 +194,7 @@ async def test_no_segment_is_removed_while_a_reader_blocks_the_checkpoint(tmp_pa
         await store.streams.append("s", NO_STREAM, events(1))
         await commit(node)
         readers = node._readers["main"]
-        pin, _ = await asyncio.to_thread(readers._take)
+        pin = await asyncio.to_thread(readers._take)
         await asyncio.to_thread(lambda: (pin.execute("BEGIN"), pin.execute("SELECT * FROM event").fetchall()))
         for _ in range(80):
             await store.streams.append("s", ANY_VERSION, events(1, size=2_000))

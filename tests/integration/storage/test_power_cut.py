@@ -77,7 +77,7 @@ def assert_coverage(outcomes: list[Outcome]) -> None:
     for outcome in outcomes:
         facts.update(outcome.facts)
         assert outcome.facts["journal begins at"] > 1, "no segment was ever dropped"
-        assert outcome.facts["copied"], "the databases were never copied"
+        assert outcome.facts["compacted"], "no file was ever compacted"
         assert outcome.facts["pages given back"], "no page was ever released"
     for decision in (
         *("accepted", "duplicate", "wrong-expected-version", "condition-failed", "event-id-reused"),
@@ -148,8 +148,3 @@ def open_at(files: Files, directory: Path) -> Journal:
         floor_bytes=0,
         may_create=True,
     )
-
-
-@pytest.mark.slow
-def test_a_workload_that_never_reads_from_sqlite_reaches_the_compaction(pool: ProcessPoolExecutor) -> None:
-    assert pool.submit(replay, 354008105).result() is None

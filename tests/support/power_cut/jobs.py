@@ -8,7 +8,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -21,7 +21,6 @@ from shoal.config import Config, StorageConfig
 from shoal.node.erasure import Erasure
 from shoal.node.node import Dependencies, Node
 from shoal.storage.disk.files import Files
-from shoal.storage.disk.generation import FIRST_GENERATION
 from shoal.storage.recovery import Opened
 from shoal.storage.tables import database
 from shoal.storage.tables.database import Database
@@ -231,7 +230,7 @@ def record(root: Path, wrap: mutants.Wrap, scenario: Scenario, bases: Mapping[st
     opened = reopen(root)
     try:
         facts["journal begins at"] = opened.journal.first_index
-        facts["copied"] = int(opened.engine.directory.name != FIRST_GENERATION)
+        facts["compacted"] = int(opened.engine.stores[MAIN].db.can_shrink)
         facts["journal ends at"] = opened.journal.last_index
         references = [
             Reference(each.name, read(opened, each.name), each.model, bases.get(each.name, 0), marks)
@@ -263,7 +262,7 @@ def log_shape(seed: int) -> list[tuple[object, ...]]:
 async def first_run(
     disk: PowerCutDisk, files: Files, seed: int, *, segment_bytes: int = SEGMENT_BYTES
 ) -> tuple[list[Workload], TemporaryStore]:
-    """Runs a new node, and restarts it cleanly halfway through.
+    """Runs a new node, and restarts it cleanly halfway through. That start compacts the main store's file.
 
     A second store is created after the journal has been truncated.
     """
@@ -273,12 +272,12 @@ async def first_run(
     dependencies = dependencies_of(disk, files, clock, seed)
     async with await Node.open(config(disk.root, segment_bytes), dependencies=dependencies) as node:
         await work(node, [main], clock, ROUNDS // 2, temporary)
+    turn_off_auto_vacuum(disk)
     async with await Node.open(config(disk.root, segment_bytes), dependencies=dependencies) as node:
         with slow_reader(disk):
             await work(node, [main], clock, ROUNDS // 4, temporary)
         await node.create_store(LATE)
-        await work(node, [main, late], clock, ROUNDS // 8, temporary)
-        await copy_databases(node, [main, late], clock)
+        await work(node, [main, late], clock, ROUNDS // 4, temporary)
         delete_snapshot = await main.save_large_snapshot(node.store(MAIN))
         await work(node, [main, late], clock, ROUNDS // 8, temporary)
         await delete_snapshot()
@@ -313,26 +312,12 @@ def eager_vacuum() -> Iterator[list[int]]:
         yield given_back
 
 
-async def copy_databases(node: Node, workloads: Sequence[Workload], clock: FakeClock) -> None:
-    """Runs the workloads until compaction has replaced the databases with copies. Raises Problem if it never does.
-
-    To force a copy, the databases are marked as unable to shrink in place, like those of shoal's first release.
-    """
-    for store in node._engine.stores.values():
-        store.db.can_shrink = False
-    before = node._engine.directory
-    for number in range(1, ROUNDS + 1):
-        if node.failed.done():
-            await node.failed
-        # Only a commit starts a compaction, and the timer that passes entries to SQLite never fires on this loop.
-        if number % 10 == 0:
-            node.sequencer.decider.flush()
-        for workload in workloads:
-            clock.advance(7)
-            await workload.run(node.store(workload.name), 1)
-        if node._engine.directory != before and node.jobs.compaction._task is None:
-            return
-    raise Problem("the databases were not copied")
+def turn_off_auto_vacuum(disk: PowerCutDisk) -> None:
+    """Gives the main store's file the format of shoal's first release."""
+    (path,) = disk.root.glob(f"{OWN}/db/{MAIN}-*.db")
+    with closing(apsw.Connection(str(path), vfs=disk.vfs_name)) as connection:
+        connection.execute("PRAGMA auto_vacuum=NONE; VACUUM")
+        assert connection.pragma("auto_vacuum") == 0
 
 
 @contextmanager

@@ -13,8 +13,7 @@ from shoal.storage.disk.files import Files
 from shoal.storage.engine.engine import Engine, Report, remove_database
 from shoal.storage.tables.database import Database
 from shoal.storage.tables.subscriptions_db import SubscriptionsDb
-from shoal.storage.transfer.install import write_intent
-from shoal.storage.transfer.live_copy import Copy
+from shoal.storage.transfer import compaction
 
 Wrap = Callable[[Files], Files]
 
@@ -80,10 +79,13 @@ def _first_remove(commit: Callable[[Engine], Report]) -> Callable[[Engine], Repo
     return mutant
 
 
-def _counts_at_once(make: Callable[[Copy], None]) -> Callable[[Copy], None]:
-    def mutant(self: Copy) -> None:
-        write_intent(self._files, self._layout, self._planned)
-        make(self)
+def _without_wal(rewrite: Callable[..., None]) -> Callable[..., None]:
+    def mutant(files: Files, database: Database, *arguments: Any) -> None:
+        database.connection.pragma("journal_mode", "OFF")
+        rewrite(files, database, *arguments)
+        database.connection.pragma("journal_mode", "WAL")
+        database.connection.pragma("page_count")  # opens the new WAL
+        database._inodes = database._find_inodes()
 
     return mutant
 
@@ -94,7 +96,7 @@ MUTANTS = (
     "applied_index outside the transaction",
     "a subscription kept back over a commit",
     "a dropped store's file removed at once",
-    "a copy of the databases counts before it is whole",
+    "a compaction overwrites the file without a WAL",
 )
 
 
@@ -120,8 +122,8 @@ def applied(name: str | None) -> Iterator[Wrap]:
                 patch.setattr(Engine, "_remove_dropped", _at_once)
                 patch.setattr(Engine, "commit", _first_remove(Engine.commit))
                 yield lambda files: files
-            case "a copy of the databases counts before it is whole":
-                patch.setattr(Copy, "make", _counts_at_once(Copy.make))
+            case "a compaction overwrites the file without a WAL":
+                patch.setattr(compaction, "_rewrite", _without_wal(compaction._rewrite))
                 yield lambda files: files
             case _:
                 raise ValueError(name)

@@ -62,14 +62,6 @@ class FreeSpace:
             f"the disk is full: once {wanted:,} bytes are free at {data_dir}, appends resume automatically"
         )
 
-    @property
-    def appends_need_bytes(self) -> int:
-        """The free disk space needed to keep accepting appends, besides the reserve file.
-
-        That is the databases' room to grow, and two segments of the journal. It is 0 while appends are refused.
-        """
-        return 0 if self.full is not None else self._reserve_bytes // 2 + 2 * self._segment_bytes
-
     def keep(self) -> None:
         """Reserve disk space by allocating a file in the background.
 

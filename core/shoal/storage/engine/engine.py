@@ -49,7 +49,6 @@ from shoal.storage.tables.oversized import ROW_BYTES, without_oversized
 from shoal.storage.tables.related_index import has_backlog, index_older
 from shoal.storage.tables.schema import CATALOG_MIGRATIONS, SCHEMAS, TOKENS, level_of_catalog
 from shoal.store.common.ports import ApplyEntry, Need, ReadSet, StoreChanges
-from shoal.types import MAX_VERSION
 
 CATALOG = "catalog.db"
 STORES_DIGEST = "stores_digest"
@@ -147,9 +146,8 @@ class Engine:
             self._check_identity(self.catalog)
             self.created = self._read_created()
             self._open_stores()
-            # The directory is remembered with the saved list, because `move_to` switches to one that lacks the list.
-            self._saved_damage = (directory, load_damage(files, directory))
-            for damage in self._saved_damage[1]:
+            self._saved_damage = load_damage(files, directory)
+            for damage in self._saved_damage:
                 self.note_damage(damage)
             self.indexing = any(has_backlog(store.db.connection) for store in self.stores.values())
             """Whether the next commit should add older events to a store's causation and correlation index."""
@@ -171,11 +169,6 @@ class Engine:
         """A callback that writes to the journal any applied entries that it still lacks.
 
         It is needed only on JetStream, where the local journal is just a cache and is written late.
-        """
-        self.copied_after = MAX_VERSION
-        """While the databases are being copied, the journal must keep the entries after this index.
-
-        The copy may lack those entries. The value is `MAX_VERSION` when no copy is being made or installed.
         """
 
     @property
@@ -345,8 +338,7 @@ class Engine:
     @property
     def has_unsaved_damage(self) -> bool:
         """Whether the directory lacks the current list of damage. Safe to read from any thread."""
-        directory, saved = self._saved_damage
-        return self.damage != (saved if directory == self.directory else ())
+        return self.damage != self._saved_damage
 
     def save_damage(self) -> None:
         """Remember the damage for the next start. A failure is logged, as a full disk must not stop the reads too."""
@@ -358,7 +350,7 @@ class Engine:
         except OSError as error:
             _log.error("the list of damaged parts cannot be saved, and a restart would forget it: %s", error)
         else:
-            self._saved_damage = (self.directory, known)
+            self._saved_damage = known
 
     @property
     def sound_stores(self) -> list[StoreDb]:
@@ -580,14 +572,11 @@ class Engine:
 
     def report(self) -> Report:
         """Return the log index and event positions that have been committed to SQLite so far."""
+        kept: list[Database | _Dropped] = [*self.databases(), *self._dropped]
         return Report(
             self.applied_index,
             {name: store.state.position for name, store in self.stores.items()},
-            min(
-                self.copied_after,
-                *(database.durable_index for database in self.databases()),
-                *(dropped.durable_index for dropped in self._dropped),
-            ),
+            min(each.durable_index for each in kept),
             # A WAL cannot use the free pages of its database, so on a nearly full disk they count only once released.
             sum(
                 d.free_bytes
@@ -626,18 +615,6 @@ class Engine:
             self.stores[name].rollback()
         self.applied_index = self.oldest_applied
         self.rows_pending = self.bytes_pending = 0
-
-    def move_to(self, copy: Engine) -> None:
-        """Switch to the databases of `copy`, and close the current ones. `copy` must contain all committed data."""
-        replaced = self.databases()
-        self.directory = copy.directory
-        self._store_directory = copy._store_directory
-        self.catalog = copy.catalog
-        self.stores.update(copy.stores)  # updated in place, because readers share this dict
-        for name, store in self.stores.items():
-            store.damaged = any(each.store == name for each in self.damage)
-        for database in replaced:
-            database.close_replaced()
 
     def fetch(self, needs: Iterable[Need]) -> dict[str, ReadSet]:
         """Read the stored data that `needs` ask for, and return it by store.

@@ -267,14 +267,14 @@ class StoreReaders:
         *,
         budget_ms: int | None = None,
     ) -> T:
-        connection, idle = self._take()
+        connection = self._take()
         try:
             running.begin(connection)
             with _limited(connection, running, budget_ms), read_transaction(connection):
                 return query(connection, *arguments)
         finally:
             running.end()
-            self._put_back(connection, idle)
+            self._put_back(connection)
 
     def _read_lightly(
         self, running: _Running, query: Callable[..., T], arguments: Sequence[Any]
@@ -300,38 +300,28 @@ class StoreReaders:
 
     # -- connections -----------------------------------------------------------------------------
 
-    def _take(self) -> tuple[apsw.Connection, list[apsw.Connection]]:
-        """Take a connection from the pool, or open one. Return it and the pool that it must be returned to."""
+    def _take(self) -> apsw.Connection:
+        """Take a connection from the pool, or open one."""
         with self._lock:
-            path = self._path
-            idle = self._idle
-            if idle:
-                return idle.pop(), idle
-            return open_connection(path, cache_bytes=READER_CACHE_BYTES, vfs=self._vfs, read_only=True), idle
+            if self._idle:
+                return self._idle.pop()
+            return open_connection(self._path, cache_bytes=READER_CACHE_BYTES, vfs=self._vfs, read_only=True)
 
-    def _put_back(self, connection: apsw.Connection, idle: list[apsw.Connection]) -> None:
+    def _put_back(self, connection: apsw.Connection) -> None:
         with self._lock:
-            # After `move`, the pool is another list, and this connection still has the old file open.
-            if not self._closed and idle is self._idle:
-                idle.append(connection)
+            if not self._closed:
+                self._idle.append(connection)
                 return
         connection.close()
 
-    def move(self, path: Path) -> None:
-        """Switch reads to a new file that holds all committed data. Reads in flight finish on the old file."""
-        with self._lock:
-            self._path, idle, self._idle = path, self._idle, []
-        for connection in idle:
-            connection.close()
-
     def fetch(self, need: Need) -> ReadSet:
         """Fetch the committed data that the state machine needs to evaluate a command. Runs on a reader thread."""
-        connection, idle = self._take()
+        connection = self._take()
         try:
             with read_transaction(connection):
                 return self._checked(fetch_one)(connection, need)
         finally:
-            self._put_back(connection, idle)
+            self._put_back(connection)
 
     def close(self) -> None:
         """Close the idle connections now, and the others when their reads finish."""

@@ -317,10 +317,7 @@ class Writer:
         for store in self._engine.sound_stores:
             if (waiting := store.reclaimer.waiting) is not None:
                 left = waiting.left_ms(self._now_ms())
-                # The wait ends when its time is up, when the disk is full, or when the file is about to be compacted.
-                # The last applies to a largely free file that cannot shrink in place, whose copy should not take the
-                # deleted rows along.
-                if left <= 0 or self._disk_is_full or (not store.db.can_shrink and store.db.has_much_free):
+                if left <= 0 or self._disk_is_full:
                     store.reclaimer.stop_waiting()
                 else:
                     left_ms.append(left)

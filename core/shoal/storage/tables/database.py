@@ -85,6 +85,8 @@ class Database:
         """The free space in the file at the last commit. New rows reuse it before the file grows."""
         self.size_bytes = 0
         """The size of the file at the last commit, including free space."""
+        self.can_shrink = False
+        """Whether free pages can be returned to the file system. A file of the first release needs a compaction."""
         try:
             self.connection = open_connection(path, cache_bytes=cache_bytes, vfs=vfs)
         except (apsw.CorruptError, apsw.NotADBError) as error:
@@ -93,13 +95,8 @@ class Database:
             migrate(self.connection, migrations, path.name, schema)
             self._load_meta()
             self._inodes = None if vfs == "memdb" else self._find_inodes()
-            self.can_shrink = self.connection.pragma("auto_vacuum") != 0
-            """Whether free pages can be returned to the file system.
-
-            This is false for files from shoal's first release.
-            """
-            self._measure()
-            self.shrinking = self.can_shrink and self.surplus_pages > LEAST_PAGES
+            self.measure()
+            self.shrinking = self.has_much_free
         except BaseException as error:
             self.connection.close()
             if isinstance(error, apsw.CorruptError | apsw.NotADBError):
@@ -140,7 +137,7 @@ class Database:
         self.put_meta(digest=self._digest())
         self.connection.execute("COMMIT")
         self._open = False
-        self._measure()
+        self.measure()
 
     def rollback(self) -> None:
         """Roll back to the last commit."""
@@ -162,7 +159,9 @@ class Database:
 
     # -- free pages ------------------------------------------------------------------------------
 
-    def _measure(self) -> None:
+    def measure(self) -> None:
+        """Update `size_bytes`, `free_bytes` and `can_shrink`."""
+        self.can_shrink = self.connection.pragma("auto_vacuum") != 0
         names = ("page_size", "page_count", "freelist_count")
         size, pages, free = (int(self.connection.pragma(name)) for name in names)
         self.size_bytes = pages * size
@@ -180,17 +179,8 @@ class Database:
 
     @property
     def has_much_free(self) -> bool:
-        """Whether the file has enough free pages to make reclaiming them worthwhile.
-
-        A file without auto-vacuum can shrink only by being copied. That is worthwhile only if at least a quarter of its
-        pages are free.
-        """
-        least = (
-            LEAST_PAGES
-            if self.can_shrink
-            else max(LEAST_PAGES, int(self.connection.pragma("page_count")) // 4)
-        )
-        return self.surplus_pages > least
+        """Whether the file has enough free pages to make reclaiming them worthwhile."""
+        return self.can_shrink and self.surplus_pages > LEAST_PAGES
 
     @property
     def surplus_pages(self) -> int:
@@ -237,11 +227,6 @@ class Database:
 
     def _find_inodes(self) -> tuple[object, object]:
         return inode_of(path := str(self.path)), inode_of(f"{path}-wal")
-
-    def close_replaced(self) -> None:
-        """Close the connection without a WAL checkpoint, because the database file has been replaced."""
-        self.connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
-        self.close()
 
     def close(self) -> None:
         """Roll back any open transaction and close the file."""

@@ -66,11 +66,6 @@ def complete(files: Files, layout: DataLayout, journal: Journal, install: Instal
     """
     journal.reset_to(install.index, install.term, install.configuration, install.configuration_index)
     write_current(files, layout.root, install.generation)
-    remove_replaced(files, layout, install)
-
-
-def remove_replaced(files: Files, layout: DataLayout, install: Install) -> None:
-    """Remove the old database files, and then the file `db/INSTALL`, which marks the install as unfinished."""
     root = layout.root
     for name, created_index in install.old_stores:
         _remove_database(files, layout.of_store(install.replaces, name) / store_file(name, created_index))
@@ -78,7 +73,7 @@ def remove_replaced(files: Files, layout: DataLayout, install: Install) -> None:
     _remove_directory(files, layout.directory(install.replaces))
     if AWAITING_COPY in files.names(root):
         files.unlink(root / AWAITING_COPY)
-    files.unlink(root / INSTALL)
+    files.unlink(root / INSTALL)  # last, because this file marks the install as unfinished
     files.sync_dir(root)
 
 

@@ -69,14 +69,6 @@ async def test_appends_resume_only_when_there_is_free_space(
     await disk.close()
 
 
-async def test_other_writers_leave_space_for_appends_unless_appends_are_refused(tmp_path: Path) -> None:
-    disk = Disk(tmp_path, 4 * SIZE)
-    assert disk.space.appends_need_bytes == 4 * SIZE
-    disk.space.mark_full()
-    assert disk.space.appends_need_bytes == 0
-    await disk.close()
-
-
 async def test_a_full_disk_is_polled_by_one_timer_however_often_it_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
