@@ -581,9 +581,11 @@ class RetentionPlan(RollUpPolicy, frozen=True, forbid_unknown_fields=False, kw_o
     """A retention policy and the effect of enforcing it now.
 
     - `streams`, `events`, `bytes`: the amounts affected.
+    - `streams_now`, `events_now`, `bytes_now`: the part that waits for nothing else. Nodes up to 0.9 leave them None.
     - `at_least`: whether only some of many streams were examined, so that the true amounts may be higher.
     - `age_counts`: whether the age limit is in effect. This requires a clock that has been synchronised for 24 hours.
-    - `notes`: why removal by age is delayed or blocked, why the archive cannot be written, and what roll-ups leave out.
+    - `notes`: why removal is delayed or blocked, why the archive cannot be written, and what roll-ups leave out.
+    - `remarks`: the ordinary reasons why events stay: too few are beyond a limit, or one is the last of its stream.
     - `overrules`: more lenient policies that match some of the same streams. This policy takes precedence there.
     - `overruled_by`: stricter policies that match some of the same streams, and take precedence there.
     """
@@ -596,6 +598,10 @@ class RetentionPlan(RollUpPolicy, frozen=True, forbid_unknown_fields=False, kw_o
     overruled_by: list[str] = []
     notes: list[str] = []
     at_least: bool = False
+    streams_now: int | None = None
+    events_now: int | None = None
+    bytes_now: int | None = None
+    remarks: list[str] = []
 
 
 class CaughtUp(msgspec.Struct, frozen=True):

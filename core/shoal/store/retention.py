@@ -20,7 +20,7 @@ import asyncio
 import builtins
 import logging
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
 from contextlib import aclosing, suppress
 from operator import itemgetter
 from typing import Final, NamedTuple
@@ -34,6 +34,7 @@ from shoal.model.encoding.names import SYSTEM_PREFIX, check_subscription_name
 from shoal.model.machine.commands import RemoveRetention, retention_command
 from shoal.model.machine.feature_levels import CUTS, ROLL_UPS, require_level
 from shoal.model.machine.retention_policies import (
+    archives_of,
     check_policy,
     check_roll_up,
     governs,
@@ -44,7 +45,7 @@ from shoal.model.machine.retention_policies import (
     with_roll_up,
 )
 from shoal.model.machine.roll_ups import roll_up_ms_of
-from shoal.model.machine.subscriptions import cause_of_delay
+from shoal.model.machine.subscriptions import Owner, cause_of_delay
 from shoal.model.time.steady_time import waiting_reason
 from shoal.model.time.timestamps import Microseconds, duration
 from shoal.store.api import Retention
@@ -56,10 +57,17 @@ from shoal.store.reads.stream_reads import live_head
 from shoal.store.series.roll_up_reports import RollUpReports, blocked_note, left_out_note
 from shoal.store.series.rolling_up import try_out
 from shoal.store.streams.near_limits import MOST_STREAMS, NearLimits
-from shoal.store.streams.retention_rounds import Round
+from shoal.store.streams.retention_rounds import Hold, Round
 from shoal.store.streams.scavenging import require_archive
 from shoal.store.streams.streams import LocalStreams
-from shoal.store.streams.surplus import Found, expired_before_us, find_surplus
+from shoal.store.streams.surplus import (
+    MIN_EVENTS,
+    MIN_FRACTION,
+    Found,
+    due_at,
+    expired_before_us,
+    find_surplus,
+)
 from shoal.types import RetentionPlan, RetentionPolicy, StreamInfo
 
 INTERVAL_S: Final = 10.0
@@ -105,6 +113,11 @@ REVIEW: Final = Effort(MOST_STREAMS, PAUSE_MAX_S, amounts=False, thorough=False)
 
 def _pause_after(took_s: float) -> float:
     return max(INTERVAL_S, min(PAUSE_MAX_S, PAUSE_FACTOR * took_s))
+
+
+def _likewise(streams: int, *, at_least: bool) -> str:
+    more = f" (likewise in {'at least ' if at_least else ''}{counted(streams - 1, 'more stream')})"
+    return more if streams > 1 else ""
 
 
 class _Planned(NamedTuple):
@@ -215,8 +228,8 @@ class LocalRetention(Retention):
         """For each policy, what its latest trials of roll-ups have found in each stream."""
         self._noted: dict[str, builtins.list[Finding]] = {}
         """The findings in the latest plan of each policy."""
-        self._held: dict[str, float] = {}
-        """The streams whose old events a subscription needs, each with the loop's time until which it is skipped."""
+        self._held: dict[str, Hold] = {}
+        """The streams whose old events a subscription needs, which the rounds skip."""
         self._logged_wait: bool | None = None
         """Whether the clock was synchronised when `_log_wait` last logged a message.
 
@@ -277,7 +290,8 @@ class LocalRetention(Retention):
         check_subscription_name(name, self._context.limits)
         planned = await self._plan(policy_named(await self.list(), name), self._context.steady_us(), PREVIEW)
         self._tried[name] = planned.tried
-        return planned.plan, self._note(planned)
+        findings = self._note(planned)
+        return replace(planned.plan, notes=[*map(str, findings)]), findings
 
     async def examine(self, name: str) -> builtins.list[Finding]:
         """Return only the findings of `explain`, which costs much less. They repeat the latest trials of roll-ups."""
@@ -339,26 +353,43 @@ class LocalRetention(Retention):
             *(each for each in self._context.memory.state.policies if each.name != policy.name),
         ]
         at_least = False
+        # This has the number and the size of the events that each stream loses in the next round.
+        going: dict[str, tuple[int, int]] = {}
+        too_few: builtins.list[str] = []
         async for found in self._surpluses(policy, before_us, effort):
             if found is None:
                 at_least = True
                 continue
-            streams += found.surplus.end > found.surplus.first
-            events += found.surplus.end - found.surplus.first
-            size += found.surplus.bytes
+            first, end, last, surplus_bytes = found.surplus
+            streams += end > first
+            events += end - first
+            size += surplus_bytes
             with suppress(StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
-                for finding in await self._why_kept(found, before_us):
+                unsettled = await backlogs(self._context, found.stream_id, first, end) if end > first else []
+                # `held` is the first version that a subscription protects from removal.
+                holding = {each.subscription: each.held for each in unsettled if each.held < end}
+                if 0 < end - first < due_at(last + 1 - first):
+                    too_few.append(found.stream_id)
+                elif (free := min([end, *holding.values()]) - first) > 0:
+                    going[found.stream_id] = (free, surplus_bytes * free // (end - first))
+                for finding in await self._why_kept(found, holding, before_us):
                     named = found.stream_id, finding
                     known = first_by_reason.get(finding.subject, named)
                     first_by_reason[finding.subject] = min(known, named, key=itemgetter(0))
                     counts[finding.subject] += 1
         for subject, (_, finding) in sorted(first_by_reason.items(), key=lambda each: (each[1][0], each[0])):
-            more = f" (likewise in {'at least ' if at_least else ''}{counted(counts[subject] - 1, 'more stream')})"
-            notes.append(replace(finding, what=finding.what + more) if counts[subject] > 1 else finding)
-        if effort.thorough:
-            notes += await self._archive_problems(policies)
+            notes.append(replace(finding, what=finding.what + _likewise(counts[subject], at_least=at_least)))
+        failing = await self._archive_problems(policies) if effort.thorough else {}
+        notes += failing.values()
         roll_ups = _RollUpNotes(self._context, self._streams.roll_up_reports, policies, tried)
         notes += await roll_ups.collect()
+        subjects = {each.subject for each in notes}
+        now = [
+            amount
+            for stream_id, amount in going.items()
+            if f"{stream_id}/blocked" not in subjects
+            and not failing.keys() & archives_of(policies, stream_id)
+        ]
         plan = RetentionPlan(
             *(policy.name, policy.pattern, policy.max_age_ms, policy.max_count, policy.max_bytes),
             archive=policy.archive,
@@ -369,9 +400,34 @@ class LocalRetention(Retention):
             age_counts=clock.steady_us is not None,
             notes=[*map(str, notes)],
             at_least=at_least,
+            streams_now=len(now),
+            events_now=sum(count for count, _ in now),
+            bytes_now=sum(freed for _, freed in now),
+            remarks=await self._remarks(policy, before_us, too_few, at_least=at_least)
+            if effort.amounts
+            else [],
         )
         findings = [each.in_store(self._context.name) for each in notes]
         return _Planned(with_conflicts(plan, policies), findings, roll_ups.tried)
+
+    async def _remarks(
+        self, policy: RetentionPolicy, before_us: int | None, too_few: Sequence[str], *, at_least: bool
+    ) -> builtins.list[str]:
+        """Return the ordinary reasons why events stay. They are no findings, because nobody has to act on them."""
+        context = self._context
+        last = await context.read_applied(context.queries.last_beyond, policy, before_us, PREVIEW.streams)
+        reasons = (
+            (
+                too_few,
+                f"too few are beyond the limit: they go at {MIN_EVENTS:,}, or at 1/{MIN_FRACTION} of the stream",
+            ),
+            (last, "a policy never removes the last event of a stream: only `shoal delete` does"),
+        )
+        return [
+            f"old events of {min(names)!r} stay because {why}{_likewise(len(names), at_least=at_least)}"
+            for names, why in reasons
+            if names
+        ]
 
     async def _surpluses(
         self, policy: RetentionPolicy, before_us: int | None, effort: Effort
@@ -420,8 +476,8 @@ class LocalRetention(Retention):
         for stream_id in sorted(misdated):
             yield misdated[stream_id], True
 
-    async def _archive_problems(self, policies: Sequence[RetentionPolicy]) -> builtins.list[Finding]:
-        """Check the archives that get the events which the first of `policies` removes."""
+    async def _archive_problems(self, policies: Sequence[RetentionPolicy]) -> dict[str, Finding]:
+        """Return the problem of each archive that gets events which the first of `policies` removes."""
         context = self._context
         policy = policies[0]
         names = {
@@ -429,11 +485,13 @@ class LocalRetention(Retention):
             for each in policies
             if each.archive is not None and (each is policy or await _shared(context, policy, each, 1))
         }
-        return [*filter(None, [await context.archives.problem(name) for name in sorted(names)])]
+        return {name: problem for name in sorted(names) if (problem := await context.archives.problem(name))}
 
-    async def _why_kept(self, found: Found, before_us: int | None) -> builtins.list[Finding]:
+    async def _why_kept(
+        self, found: Found, holding: Collection[str], before_us: int | None
+    ) -> builtins.list[Finding]:
         """Return why a stream's events beyond the policy's limits stay. Each subject names a reason, and no stream."""
-        stream_id, _, (first, end, last, _), recent = found
+        stream_id, _, (_, end, last, _), recent = found
         store = self._context.name
         states = self._context.memory.subscriptions
 
@@ -441,25 +499,19 @@ class LocalRetention(Retention):
             what = f"old events of {stream_id!r} stay because {why}"
             return Finding(_HELD, "warning", what, remedy, subject)
 
-        if end > first:
-            unsettled = await backlogs(self._context, stream_id, first, end)
-            # `held` is the first version that the subscription protects from removal.
-            if names := states.keys() & {each.subscription for each in unsettled if each.held < end}:
-                listing = command(store, "subscription", "list")
-                remedy = f"Let them catch up, or remove those that are no longer used: see {listing}"
-                why = "subscriptions have not processed them"
-                return [
-                    kept(f"subscription/{name}", f"{why}: {name!r}", remedy).due_to(
-                        cause_of_delay(store, states[name])
-                    )
-                    for name in sorted(names)
-                ]
-        # Only a snapshot can have moved `end` below the first event that is young enough (see `find_surplus`).
+        reasons = []
+        for name in sorted(states.keys() & holding):
+            state = states[name]
+            listing = command(store, "output" if state.owner is Owner.OUTPUT else "subscription", "list")
+            remedy = f"Let them catch up, or remove those that are no longer used: see {listing}"
+            why = f"subscriptions have not processed them: {name!r}"
+            reasons.append(kept(f"subscription/{name}", why, remedy).due_to(cause_of_delay(store, state)))
+        # Only a snapshot can have moved `end` below the first event that the limits keep (see `find_surplus`).
         if end < recent:
             remedy = "Save a newer snapshot with `shoal snapshot save`, unless a program saves its own"
-            return [kept("snapshot", "its latest snapshot does not cover them", remedy)]
+            reasons.append(kept("snapshot", "its latest snapshot does not cover them", remedy))
         # Only a stream's beginning can be removed, so one event with a recent date keeps the expired ones after it.
-        if before_us is not None and end < last:
+        if before_us is not None and (end := max(end, recent)) < last:
             until = Microseconds(before_us - 1)
             later = await first_survivor(
                 lambda count: self._streams.read(stream_id, end + 1, count, until=until, consistency="local")
@@ -468,8 +520,8 @@ class LocalRetention(Retention):
                 event = await self._streams.read_event(stream_id, end, consistency="local")
                 why = f"they come after version {end}, which is dated {event.clock_time}"
                 remedy = "To remove that event together with the expired events, use `shoal scavenge --before-version`"
-                return [kept("misdated", why, remedy)]
-        return []
+                reasons.append(kept("misdated", why, remedy))
+        return reasons
 
     # -- automatic removal -----------------------------------------------------------------------
 
@@ -545,8 +597,7 @@ class LocalRetention(Retention):
 
     async def _remove_surplus(self, *, force: bool) -> int:
         """Remove the events that are beyond a policy's limits, and return how many were removed."""
-        now_s = self._loop.time()
-        self._held = {stream_id: until_s for stream_id, until_s in self._held.items() if until_s > now_s}
+        self._held = {stream_id: hold for stream_id, hold in self._held.items() if hold.lasts(self._context)}
         return await Round(self._context, self._streams, self._near, self._held, force=force).run(
             _pause_after
         )

@@ -215,7 +215,8 @@ async def test_a_damaged_roll_up_stops_its_stream_until_the_events_that_need_it_
     await store.retention.set("*", max_count=1)
     await store.retention.enforce()
     assert (await first_version(store), await first_version(store, "t")) == (1, 39)
-    assert "cannot be rolled up" in (await store.retention.get("*")).notes[0]
+    assert "cannot be rolled up" in (plan := await store.retention.get("*")).notes[0]
+    assert plan.events > plan.events_now == 0
     with pytest.raises(DatabaseCorrupt):
         await cut(store)
     await cut(store, force=True)

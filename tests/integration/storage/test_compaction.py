@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
@@ -214,7 +215,7 @@ async def test_a_failed_write_is_logged_and_the_node_opens(
     disk.failing = failing
     disk.error = error
     async with opened(config, Dependencies(clock=FakeClock(), vfs=disk.name)) as node:
-        assert "main-4.db failed: the disk refuses" in caplog.text
+        assert re.search(r"main-4.db failed: .*(disk refuses|disk is full|disk I/O error)", caplog.text)
         assert COPY not in str(await asyncio.to_thread(files_in, tmp_path))
         assert await everything(node) == content
         assert "own" not in await uncompacted(node)

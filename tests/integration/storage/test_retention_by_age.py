@@ -134,3 +134,17 @@ async def test_an_unsynchronised_clock_is_logged_once(
         retention._log_wait()
     assert "not synchronised" in note
     assert [each.levelno for each in caplog.records if note in each.getMessage()] == [logging.WARNING]
+
+
+async def test_a_plan_says_that_an_expired_last_event_stays(tmp_path: Path) -> None:
+    clock = FakeClock()
+    async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
+        store = node.store("main")
+        for stream_id, days in (("s-1", -100), ("s-2", 0), ("s-3", -100), ("t", -100)):
+            await store.streams.append(stream_id, ANY_VERSION, dated(days))
+        clock.advance(DAY_MS)
+        plan = await store.retention.set("s-*", max_age_ms=30 * DAY_MS)
+        (remark,) = plan.remarks
+        assert "'s-1' stay because a policy never removes the last event" in remark
+        assert "likewise in 1 more stream" in remark
+        assert plan.notes == store.retention.findings() == []

@@ -153,6 +153,26 @@ def may_have_snapshot(connection: apsw.Connection, stream_id: str) -> bool:
 
 
 @reads(no_payloads)
+def last_beyond(
+    connection: apsw.Connection, policy: RetentionPolicy, before_us: int | None, most: int
+) -> list[str]:
+    """Return the streams whose last event alone is too old or too large. At most `most` streams are examined."""
+    sql = f"""
+        SELECT s.name FROM (SELECT * FROM stream WHERE name >= :start AND name < :start || x'ff' LIMIT :most) s
+        CROSS JOIN event e ON e.stream = s.id AND e.version = s.version
+        WHERE s.version >= s.visible_from AND {MATCHES_PATTERN}
+            AND ({happened_at(connection)} < :before OR octet_length(e.data) > :bytes)
+    """  # noqa: S608 - constants
+    given = {
+        "start": literal_start(policy.pattern),
+        "most": most,
+        "before": before_us,
+        "bytes": policy.max_bytes,
+    }
+    return [name for (name,) in connection.execute(sql, pattern_bindings(policy.pattern) | given)]
+
+
+@reads(no_payloads)
 def misdated_streams(
     connection: apsw.Connection, pattern: str, before_us: int, after: int
 ) -> tuple[list[StreamInfo], int | None]:

@@ -439,6 +439,11 @@ class Queries(Protocol):
     def may_have_snapshot(self, connection: Any, stream_id: str) -> bool:
         """Return whether any snapshot has the stream's id."""
 
+    def last_beyond(
+        self, connection: Any, policy: RetentionPolicy, before_us: int | None, most: int
+    ) -> list[str]:
+        """Return the streams whose last event alone is too old or too large. At most `most` streams are examined."""
+
     def misdated_streams(
         self, connection: Any, pattern: str, before_us: int, after: int
     ) -> tuple[list[StreamInfo], int | None]:

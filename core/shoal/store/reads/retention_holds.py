@@ -31,12 +31,27 @@ class Backlog(NamedTuple):
     """The events of one stream that a subscription has not yet processed.
 
     `first` is the version of the first unprocessed event. `held` is the first version that the subscription still
-    protects from removal; that protection has a time limit.
+    protects from removal; that protection has a time limit. `state` is the subscription's state at that moment, and it
+    selects none of the events after the position `through`.
     """
 
     subscription: str
     first: int
     held: int
+    state: SubscriptionState
+    through: int
+
+    def lasts(self, now: SubscriptionState | None, position: int) -> bool:
+        """Return whether the subscription, now in the state `now`, has not yet got to `position` or `through`."""
+        then = self.state
+        if now is None or now is then:
+            return now is then
+        is_same = (now.generation, now.definition, now.options) == (
+            then.generation,
+            then.definition,
+            then.options,
+        )
+        return is_same and now.checkpoint < min(position, self.through)
 
 
 def is_stalled(context: StoreContext, state: SubscriptionState) -> bool:
@@ -77,11 +92,10 @@ async def backlogs(context: StoreContext, stream_id: str, first: int, end: int) 
             continue
         if removed is None and (selector.selection.types or selector.selection.tags):
             removed = await _names(context, stream_id, first, end)
-        if removed is not None and not _selects_events(selector, removed, after):
-            continue
-        found.append(
-            Backlog(each.name, begin, max(begin, await _expired_end(context, each, stream_id, after)))
-        )
+        through = MAX_VERSION if removed is None else _last_selected(selector, removed)
+        if through > after:
+            held = max(begin, await _expired_end(context, each, stream_id, after))
+            found.append(Backlog(each.name, begin, held, each, through))
     return found
 
 
@@ -127,15 +141,15 @@ async def _names(context: StoreContext, stream_id: str, first: int, end: int) ->
     return merge_removed(parts)
 
 
-def _selects_events(selector: Selector, removed: Removed, after: int) -> bool:
-    """Whether the subscription's selector may match any of the removed events after position `after`."""
+def _last_selected(selector: Selector, removed: Removed) -> int:
+    """Return a position after which the subscription's selector matches none of the removed events."""
     selection = selector.selection
     if selection.types:
-        return any(removed.last_of("type", name) > after for name in selection.types)
+        return max(removed.last_of("type", name) for name in selection.types)
     if selection.tags:
-        enough = any if selection.tags_match == "any" else all
-        return enough(removed.last_of("tag", name) > after for name in selection.tags)
-    return True
+        last = max if selection.tags_match == "any" else min
+        return last(removed.last_of("tag", name) for name in selection.tags)
+    return MAX_VERSION
 
 
 def lost_events(record: Event, subscription: str) -> int:

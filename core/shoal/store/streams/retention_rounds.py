@@ -10,24 +10,43 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from shoal.errors import DatabaseCorrupt, DiskFull, ShoalError, StreamNotFound, StreamTombstoned
 from shoal.model.machine.outdated import Outdated
 from shoal.model.machine.retention_policies import archives_of
 from shoal.store.common.archives import ArchiveUnavailable
 from shoal.store.pipeline.context import StoreContext
+from shoal.store.reads.retention_holds import Backlog
+from shoal.store.reads.stream_reads import read_page
 from shoal.store.streams.near_limits import MOST_STREAMS, NearLimits
 from shoal.store.streams.removal_batch import RemovalBatch
-from shoal.store.streams.scavenging import Options
+from shoal.store.streams.scavenging import Options, Removal
 from shoal.store.streams.streams import LocalStreams
 from shoal.store.streams.surplus import MIN_EVENTS, due_at, expired_before_us, find_surplus, nearly_due_at
 from shoal.types import RetentionPolicy, StreamInfo
 
 HELD_S: Final = 600.0
-"""If a subscription still needs a stream's old events, retention skips that stream for this many seconds."""
+"""If a subscription still needs a stream's old events, retention skips that stream for at most this many seconds."""
 NEARLY_DUE_MAX: Final = 4_096
 """The most streams that are shortened early, together with those that are due."""
+
+
+class Hold(NamedTuple):
+    """Why a stream is skipped: too few of its events can go until each of `backlogs` has passed `position`."""
+
+    backlogs: list[Backlog]
+    position: int
+    policies: tuple[RetentionPolicy, ...]
+    until_s: float
+
+    def lasts(self, context: StoreContext) -> bool:
+        """Return whether another look at the stream would be in vain. This reads nothing."""
+        memory = context.memory
+        is_current = context.loop.time() < self.until_s and memory.state.policies is self.policies
+        return is_current and any(
+            each.lasts(memory.subscriptions.get(each.subscription), self.position) for each in self.backlogs
+        )
 
 
 @dataclass
@@ -41,8 +60,7 @@ class _Pass:
 class Round:
     """One round of a store's policies. With `force`, events go even if a subscription still needs them.
 
-    `held` outlives the round. It has the streams whose old events a subscription needs, each with the loop's time until
-    which it is skipped.
+    `held` outlives the round. It has the streams whose old events a subscription needs.
     """
 
     def __init__(
@@ -50,7 +68,7 @@ class Round:
         context: StoreContext,
         streams: LocalStreams,
         near: NearLimits,
-        held: dict[str, float],
+        held: dict[str, Hold],
         *,
         force: bool,
     ) -> None:
@@ -121,7 +139,7 @@ class Round:
 
     def _may_shorten(self, policy: RetentionPolicy, stream_id: str) -> bool:
         policies = self._context.memory.state.policies
-        is_held = not self._force and self._held.get(stream_id, float("-inf")) > self._context.loop.time()
+        is_held = not self._force and stream_id in self._held and self._held[stream_id].lasts(self._context)
         lacks_archive = self._failed_archives and self._failed_archives & archives_of(policies, stream_id)
         return policy in policies and not is_held and not lacks_archive
 
@@ -134,6 +152,7 @@ class Round:
         # A policy never skips roll-ups, not even on a full disk.
         how = Options(ignore_holds=self._force, policy=policy)
         batch: RemovalBatch | None = None
+        holds: dict[str, Hold] = {}
         while waiting and not (batch and batch.is_full):
             stream = waiting.popleft()
             if not self._may_shorten(policy, stream.stream_id):
@@ -142,7 +161,9 @@ class Round:
             try:
                 _, head, (first, end, last, _), _ = await find_surplus(context, policy, stream, before_us)
                 if end - first >= (nearly_due_at if early else due_at)(last + 1 - first):
-                    await batch.add(self._streams.removal(stream.stream_id, head, end, how))
+                    await batch.add(removal := self._streams.removal(stream.stream_id, head, end, how))
+                    if removal.holding:
+                        holds[stream.stream_id] = await self._hold_of(removal, end, last)
                 elif not early and end - first >= nearly_due_at(last + 1 - first):
                     self._note_nearly_due(policy, stream)
             except ShoalError as error:
@@ -153,9 +174,20 @@ class Round:
         for done in results:
             self._removed += done.events
             # Streams that are not remembered are only examined sooner.
-            if done.held_by and len(self._held) < MOST_STREAMS:
-                self._held[done.stream_id] = context.loop.time() + HELD_S
+            if done.stream_id in holds and len(self._held) < MOST_STREAMS:
+                self._held[done.stream_id] = holds[done.stream_id]
         self._pass_over(errors.values())
+
+    async def _hold_of(self, removal: Removal, end: int, last: int) -> Hold:
+        """Return a hold that ends once the slowest subscriptions have processed enough for the stream to be due."""
+        context = self._context
+        policies = context.memory.state.policies
+        held = min(each.held for each in removal.holding)
+        version = min(end, held + due_at(last + 1 - held)) - 1
+        page = await read_page(context, removal.stream_id, version, 1, 1, backward=False)
+        position = min((each.position for each in page.events), default=0)
+        slowest = [each for each in removal.holding if each.held == held]
+        return Hold(slowest, position, policies, context.loop.time() + HELD_S)
 
     def _pass_over(self, errors: Iterable[ShoalError]) -> None:
         """Raise the first error that may concern other streams too."""

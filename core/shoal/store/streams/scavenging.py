@@ -39,7 +39,7 @@ from shoal.store.common.archives import Archived
 from shoal.store.common.copying import copying
 from shoal.store.common.ports import Bounds, Removable
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.reads.retention_holds import SCAN_LIMIT, backlogs
+from shoal.store.reads.retention_holds import SCAN_LIMIT, Backlog, backlogs
 from shoal.store.reads.stream_reads import live_head, read_page
 from shoal.store.series import rolling_up
 from shoal.store.series.roll_up_reports import LEFT_OUT, SKIPPED, RollUpReports, left_out_note
@@ -164,7 +164,7 @@ class Removal:
         """The size of the removed events."""
         self._notes: dict[str, str] = {}
         """What the roll-ups leave out: one sentence for each kind."""
-        self._held_by: list[str] = []
+        self.holding: list[Backlog] = []
         self._behind: set[str] = set()
         """The subscriptions that have not processed all of the wanted events."""
         self._archives: list[str] = []
@@ -235,10 +235,9 @@ class Removal:
         # Each backlog is of a subscription that has not processed all of these events. `held` is the first version that
         # the subscription still holds.
         unsettled = [] if wanted == first else await backlogs(context, stream_id, first, wanted)
-        holding = [] if how.ignore_holds else [each for each in unsettled if each.held < wanted]
+        self.holding = [] if how.ignore_holds else [each for each in unsettled if each.held < wanted]
         self._behind = {each.subscription for each in unsettled}
-        self._held_by = sorted(each.subscription for each in holding)
-        self._end = end = min([wanted, *(each.held for each in holding)])
+        self._end = end = min([wanted, *(each.held for each in self.holding)])
         if how.require_snapshot and end > first:
             covering = context.queries.covering_snapshot
             require_cover(stream_id, await context.read_applied(covering, stream_id, self._head.version), end)
@@ -258,7 +257,7 @@ class Removal:
             self._bytes if cut is None else cut.events_bytes,
             self._end - first,
             self._how.dry_run,
-            self._held_by,
+            sorted(each.subscription for each in self.holding),
             notes=[*self._notes.values()],
         )
 

@@ -26,7 +26,7 @@ MIN_FRACTION: Final = 16
 class Found(NamedTuple):
     """The events that a retention policy would remove from one stream.
 
-    `recent` is the version of the first event that is not too old to keep.
+    `recent` is the version of the first event that the limits on age and count would keep.
     """
 
     stream_id: str
@@ -65,7 +65,7 @@ async def find_surplus(
         first_recent = await first_retained(context, stream_id, head, before_us)
         end = recent = last if first_recent is None else min(last, first_recent)
     if policy.max_count is not None:
-        end = max(end, last + 1 - policy.max_count)
+        end = recent = max(end, last + 1 - policy.max_count)
 
     def limited(connection: object) -> Surplus:
         # A stream's snapshot can hold back the removal by age and by count. The limit on bytes is applied afterwards,

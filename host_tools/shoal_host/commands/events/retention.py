@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 import click
+from msgspec.structs import replace
 
 from shoal.base.text import human_bytes
 from shoal.client.support import lacks_route
@@ -105,14 +106,14 @@ def set_(
 
     In PATTERN `*` stands for any characters and `?` for one.
 
-    The limits apply to each stream separately, and a stream's last event is kept. Removal begins within seconds.
-    --max-age applies only after the node's clock has been synchronised for 24 hours, so pass --max-bytes too for boards
-    without a network.
+    The limits apply to each stream separately, and a stream's last event is kept. The node usually looks for old events
+    every ten seconds, and `shoal retention list` says why some stay. --max-age applies only after the node's clock has
+    been synchronised for 24 hours, so pass --max-bytes too for boards without a network.
 
     All policies that match a stream apply, so the strictest one decides. The command warns if the new policy overrules
     another one, if it would remove newer readings before older ones, or if an age such as 6m (minutes) may mean months.
 
-    On a terminal, it asks first if it has warned, or if the policy would remove events now. It then shows how many.
+    On a terminal, it asks first if it has warned, or if the policy would remove events. It then shows how many.
     """
     if max_age is None and max_count is None and max_bytes is None:
         raise click.UsageError("set a limit with --max-age, --max-count or --max-bytes")
@@ -150,7 +151,9 @@ def set_(
     if as_json:
         print_json(plan)
         return
-    click.echo(_removal(plan, "now"))
+    click.echo(_removal(now := _now(plan), "now"))
+    if later := plan.events - now.events:
+        click.echo(f"{later:,} more events are beyond a limit, and go later")
     if plan.at_least:
         note("only some of the many matching streams were counted, but the policy applies to all of them")
     if plan.roll_up_ms is not None:
@@ -173,7 +176,16 @@ async def _amount(store: Store, wanted: RetentionPolicy) -> str:
     if not (plan.events or plan.at_least):
         return ""
     waits = plan.max_age_ms is not None and not plan.age_counts
+    if (now := _now(plan).events) < plan.events:
+        return f"This {_removal(plan, 'in all')}, {'at most ' if waits else ''}{now:,} of them now. "
     return f"This {_removal(plan, 'now or once the clock is trusted' if waits else 'now')}. "
+
+
+def _now(plan: RetentionPlan) -> RetentionPlan:
+    """Return the plan with only the amounts that go in the next round, if the node reports those."""
+    if plan.events_now is None:
+        return plan
+    return replace(plan, streams=plan.streams_now, events=plan.events_now, bytes=plan.bytes_now)
 
 
 def _removal(plan: RetentionPlan, when: str) -> str:
@@ -212,7 +224,7 @@ def _delays(plan: RetentionPlan) -> list[str]:
     """
     if plan.max_age_ms is not None and not plan.age_counts and not plan.notes:
         return ["the age limit does not apply yet: the node's clock must first be synchronised for 24 hours"]
-    return [*map(visible, plan.notes)]
+    return [*map(visible, plan.notes + plan.remarks)]
 
 
 def _limits(policy: RetentionPolicy) -> tuple[str, str, str]:
@@ -249,8 +261,7 @@ def _described(policy: RetentionPolicy) -> str:
 def list_(target: Target, *, as_json: bool) -> None:
     """List the policies of the store.
 
-    The command also says which policies overrule others. If an age limit does not apply yet, a subscription
-    holds events back, an archive cannot be written or roll-ups are incomplete, it says why.
+    The command also says which policies overrule others, why events beyond a limit stay, and what roll-ups leave out.
     With --json these reasons are in "notes", if there are any.
     """
     found: list[RetentionPolicy] = with_store(target, lambda store: store.retention.list())

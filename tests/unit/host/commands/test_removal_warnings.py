@@ -162,3 +162,41 @@ def test_a_subscription_asks_nothing_but_says_what_it_has_lost(shoal: Shell, wor
     done = shoal("subscription", *words)
     assert done.stdout.endswith("checkpoint was 3\n")
     assert done.stderr.endswith("would skip them: 2\n")
+
+
+def log_lines(shoal: Shell, count: int) -> None:
+    shoal("append", "log", "line", "-", stdin="{}\n" * count)
+
+
+def test_too_few_events_do_not_go_now_and_the_list_says_so(shoal: Shell) -> None:
+    log_lines(shoal, 102)
+    said = shoal("retention", "set", "log", "--max-count", "100").stdout
+    assert said == "removes 0 events of 0 streams now (0 B)\n2 more events are beyond a limit, and go later\n"
+    assert "'log' stay because too few are beyond the limit" in shoal("retention", "list").stderr
+
+
+@pytest.mark.usefixtures("_terminal")
+def test_held_events_count_in_the_question_but_do_not_go_now(shoal: Shell) -> None:
+    log_lines(shoal, 20)
+    shoal("subscribe", "worker", "log", "--count", "3")
+    said = shoal("retention", "set", "log", "--max-count", "5", stdin="y\n").output
+    assert "This removes 15 events of 1 streams in all" in said
+    assert "3 of them now" in said
+    assert "removes 3 events of 1 streams now" in said
+
+
+def test_the_list_names_a_snapshot_that_holds_back_a_count(shoal: Shell) -> None:
+    log_lines(shoal, 5)
+    shoal("snapshot", "save", "log")
+    log_lines(shoal, 20)
+    assert "removes 5 events" in shoal("retention", "set", "log", "--max-count", "2").stdout
+    assert "its latest snapshot does not cover them" in shoal("retention", "list").stderr
+
+
+@pytest.mark.parametrize(("limit", "is_named"), [("100", True), ("1M", False)])
+def test_the_list_names_a_last_event_that_is_beyond_the_limit(
+    shoal: Shell, limit: str, *, is_named: bool
+) -> None:
+    shoal("append", "log", "line", f'"{"x" * 200}"')
+    shoal("retention", "set", "log", "--max-bytes", limit)
+    assert ("never removes the last event" in shoal("retention", "list").stderr) == is_named

@@ -209,13 +209,14 @@ async function review(name, body) {
 	const counted = `${count(plan.events, "event")} of ${count(plan.streams, "stream")} (${bytes(plan.bytes)})`;
 	const amount = plan.at_least ? `at least ${counted}` : plan.events > 0 && counted;
 	const waits = plan.max_age_ms && !plan.age_counts;
+	const when = waits && amount ? " now or once the board's clock is trusted," : " now,";
 	const content = [
 		policyFacts(plan),
 		h(
 			"p",
 			{},
 			h("strong", {}, `It ${plan.archive ? "archives and removes" : "removes"} ${amount || "nothing"}`),
-			waits && amount ? " now or once the board's clock is trusted," : " now,",
+			plan.events_now < plan.events ? `, ${waits ? "at most " : ""}${plan.events_now} of them now,` : when,
 			amount ? " and then" : " but later",
 			" each event that passes a limit. This cannot be undone.",
 		),
