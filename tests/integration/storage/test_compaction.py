@@ -358,3 +358,16 @@ async def test_a_copy_that_an_earlier_release_left_unfinished_is_removed_or_inst
     left = await asyncio.to_thread(files_in, tmp_path / "cut")
     assert len(left) == 3
     assert {"g2" in name for name in left} == {reached != "copy"}
+
+
+@pytest.mark.parametrize("is_in_use", [False, True])
+async def test_an_erasure_removes_a_received_snapshot_unless_it_is_in_use(tmp_path, is_in_use):
+    piece = tmp_path / "db" / "g2" / "main-4.db"
+    async with opened(small(tmp_path)) as node:
+        if is_in_use:
+            await asyncio.to_thread(lambda: node.make_importer().close())
+        await asyncio.to_thread(piece.parent.mkdir, exist_ok=True)
+        await asyncio.to_thread(piece.write_text, SECRET)
+        await node.store("main").streams.append("private", ANY_VERSION, events(1))
+        await node.store("main").streams.delete("private", hard=True)
+    assert await asyncio.to_thread(piece.exists) == is_in_use
