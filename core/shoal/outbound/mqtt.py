@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 import socket
 from collections.abc import Callable
+from functools import partial
 from math import ceil
 from typing import Final, NamedTuple, cast
 
@@ -82,6 +83,8 @@ class Connection(Client):
         )
         self.max_inflight_messages = 0  # No limit here: callers enforce the broker's limit themselves.
         self.session_present = False
+        self.is_fallback_in_doubt = False
+        """Whether this connection has MQTT 3.1.1 although the broker has never said that it lacks MQTT 5."""
         self.broker_limits: Properties | None = None
         self.outgoing: bytearray | None = None
         self.publish_results: list[tuple[int, ReasonCode]] = []
@@ -187,24 +190,48 @@ class Connection(Client):
 def connect(server: Server, attempt: Attempt, session: Session | None = None) -> Connection:
     """Connect to the broker and return the connection, which the caller must close. Blocks.
 
-    Raises ExchangeFailed, OSError.
+    MQTT 3.1.1 hides refusals. It is used only if the broker declines MQTT 5, or if MQTT 5 fails both before and after
+    3.1.1 has worked. Raises ExchangeFailed, OSError.
     """
     # The default id is random, because a broker disconnects a client when another client connects with the same id.
     session = session or Session(new_client_id(), persistent=False)
     timeout_s = attempt.left_s()
+    offer = partial(_connect, server, attempt, session, ceil(timeout_s))
     try:
-        return _connect(server, MQTTProtocolVersion.MQTTv5, attempt, session)
-    except ConnectionEnded as error:  # many brokers without MQTT 5 close the connection without a reason code
-        if error.reason is not None and error.reason.value != _UNSUPPORTED_VERSION:
+        return offer(MQTTProtocolVersion.MQTTv5)
+    # Brokers without MQTT 5 decline it with a reason code, close the connection, or ignore the CONNECT packet.
+    except (ConnectionEnded, ResponseTimeout) as error:
+        reason = error.reason if isinstance(error, ConnectionEnded) else None
+        if reason is not None and reason.value != _UNSUPPORTED_VERSION:
             raise
-    except ResponseTimeout:  # some brokers without MQTT 5 ignore the CONNECT packet that they cannot parse
-        pass
     # The first try may have used up the time, so the second gets the same again.
     attempt.allow(timeout_s)
-    return _connect(server, MQTTProtocolVersion.MQTTv311, attempt, session)
+    fallback = offer(MQTTProtocolVersion.MQTTv311)
+    if reason is not None:
+        return fallback
+    # The first offer may have met an outage that has just ended. The broker responds now, so less time suffices.
+    attempt.allow(timeout_s / 4)
+    try:
+        connection = offer(MQTTProtocolVersion.MQTTv5)
+    except (ExchangeFailed, OSError):
+        fallback.is_fallback_in_doubt = True
+        return fallback
+    fallback.close()
+    # If the broker had lost the session, the fallback has created the one that is present now.
+    connection.session_present &= fallback.session_present
+    return connection
 
 
-def _connect(server: Server, version: MQTTProtocolVersion, attempt: Attempt, session: Session) -> Connection:
+def probe_version_5(server: Server, attempt: Attempt, session: Session | None) -> None:
+    """Connect with MQTT 5, and disconnect again. Blocks. Raises ExchangeFailed and OSError if that fails."""
+    session = session or Session(new_client_id(), persistent=False)
+    _connect(server, attempt, session, ceil(attempt.left_s()), MQTTProtocolVersion.MQTTv5).close()
+
+
+def _connect(
+    server: Server, attempt: Attempt, session: Session, keepalive_s: int, version: MQTTProtocolVersion
+) -> Connection:
+    # In paho 2.1, the keepalive is also the timeout of the TLS handshake.
     reasons: list[ReasonCode] = []
     connection = Connection(version, attempt, session)
     connection.connect_timeout = attempt.left_s()
@@ -221,8 +248,6 @@ def _connect(server: Server, version: MQTTProtocolVersion, attempt: Attempt, ses
         connection.username_pw_set(server.user, server.password or None)
     if server.tls:
         connection.tls_set_context(verifying_context())
-    # In paho 2.1, the keepalive is also the timeout of the TLS handshake.
-    keepalive_s = ceil(attempt.left_s())
     if session.persistent and version == MQTTProtocolVersion.MQTTv5:
         properties = Properties(PacketTypes.CONNECT)  # type: ignore[no-untyped-call]
         properties.SessionExpiryInterval = _NEVER_EXPIRES

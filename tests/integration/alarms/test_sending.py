@@ -356,7 +356,8 @@ async def test_a_broker_without_mqtt_5_gets_the_message_with_3_1_1(refusal, monk
 
     async with tcp_server(serve) as port:
         assert (await deliver(URLS[1].format(port), NOTE, frozenset()))[:2] == ("delivered", None)
-    assert versions == [5, 4]
+    is_declined = refusal in {b"\x20\x02\0\x01", b"\x20\x03\0\x84\0"}
+    assert versions == ([5, 4] if is_declined else [5, 4, 5])
 
 
 @pytest.mark.parametrize(

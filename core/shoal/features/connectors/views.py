@@ -46,6 +46,7 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
 
     `refusals` gives the reasons for the most recently parked or lost items. `warnings` describes what was
     transferred, but not in the way that a user would expect. `discovery` is set for an input with `discover`.
+    `protocol` is "MQTT 5" or "MQTT 3.1.1" while the connector is connected to a broker.
     """
 
     lag: int | None = None
@@ -55,6 +56,7 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
     refusals: list[Refusal] = []
     warnings: list[str] = []
     discovery: Discovered | None = None
+    protocol: str | None = None
 
 
 class Status(Counts, frozen=True, kw_only=True):

@@ -100,6 +100,7 @@ class MqttInput:
         self.bridges = Bridges(context, self._server, definition.exclude)
         self._gather_ms = definition.gather_ms
         self._inbox: Inbox | None = None
+        self._protocol: str | None = None
         self._denied: dict[str, str] = {}
         """Maps each filter that the broker has denied to the reason."""
         # `_short_connections` counts the connections in a row that the broker has ended before `STABLE_MS`.
@@ -197,6 +198,7 @@ class MqttInput:
             self._one_connection = True
         # Reading continues while a batch is being stored. When the inbox is full, further messages wait at the broker.
         inbox = self._inbox = Inbox(self._gather_ms)
+        self._protocol = link.protocol
         reading = asyncio.create_task(self._read(link, session, inbox))
         storing = asyncio.create_task(self._store(link, inbox))
         try:
@@ -209,7 +211,7 @@ class MqttInput:
             await self._store_before_stopping(reading, storing, inbox)
             raise
         finally:
-            self._inbox = None
+            self._inbox = self._protocol = None
             await cancel_and_wait(reading, storing)
 
     async def _store_before_stopping(
@@ -442,7 +444,8 @@ class MqttInput:
         counts = self._recorder.problems.counts
         denied = [Refusal(text, _describe({text: why})) for text, why in self._denied.items()]
         crowded = [_CROWDED] if self._crowded else []
-        counts = msgspec.structs.replace(counts, refusals=[*counts.refusals, *denied[:MAX_TOPICS], *crowded])
+        refusals = [*counts.refusals, *denied[:MAX_TOPICS], *crowded]
+        counts = msgspec.structs.replace(counts, refusals=refusals, protocol=self._protocol)
         return counts if self._discoverer is None else self._discoverer.added_to(counts)
 
     async def remove(self) -> None:

@@ -7,19 +7,31 @@ import socket
 import ssl
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
+from itertools import count
 from typing import Final, cast
 
 from paho.mqtt.enums import MQTTProtocolVersion
 from paho.mqtt.reasoncodes import ReasonCode
 
+from shoal.base.backoff import backoff
 from shoal.base.silence import moved, unless_silent, uses
 from shoal.features.connectors.mqtt.packets import Message, PacketReader
 from shoal.outbound.attempt import TIMED_OUT, Attempt, ExchangeFailed, ResponseTimeout
-from shoal.outbound.mqtt import Connection, ConnectionEnded, Session, connect, connection_lost
+from shoal.outbound.mqtt import (
+    Connection,
+    ConnectionEnded,
+    Session,
+    connect,
+    connection_lost,
+    probe_version_5,
+)
 from shoal.outbound.urls import Server
 
 SILENCE_S = 30.0
 """A broker counts as unreachable if, for this long, it neither responds to pings nor takes more of a long message."""
+FIRST_OFFER_S = 5.0
+"""A link with MQTT 3.1.1 offers MQTT 5 again after this time, and then ever more rarely, but at least hourly."""
 
 # Until a ping confirms that the broker has read an acknowledgement, the broker may repeat the message. To recognise it,
 # an input saves a few bytes about each such message with every batch that it stores. More frequent pings would avoid
@@ -33,9 +45,12 @@ _WOULD_BLOCK: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteEr
 class Link:
     """An open connection. The methods of `client` only queue packets, which `flush` then sends."""
 
-    def __init__(self, client: Connection, max_payload_bytes: int) -> None:
+    def __init__(
+        self, client: Connection, max_payload_bytes: int, server: Server, session: Session | None
+    ) -> None:
         self.client = client
         self.is_version_5 = client.protocol == MQTTProtocolVersion.MQTTv5
+        self.protocol = "MQTT 5" if self.is_version_5 else "MQTT 3.1.1"
         self._outgoing = client.outgoing = bytearray()
         self.socket = cast("socket.socket", client.socket())
         self.socket.setblocking(False)  # noqa: FBT003
@@ -62,6 +77,18 @@ class Link:
             {number: reasons}
         )
         self._keep_alive()
+        self._offering = asyncio.create_task(self._end_for_version_5(server, session))
+
+    async def _end_for_version_5(self, server: Server, session: Session | None) -> None:
+        """End a connection of MQTT 3.1.1 once the broker accepts MQTT 5, so that the caller connects again."""
+        for offers in () if self.is_version_5 else count(1):
+            await asyncio.sleep(backoff(offers, FIRST_OFFER_S, 3_600))
+            attempt = Attempt()
+            with suppress(ExchangeFailed, OSError):
+                # Some brokers allow each user only one session, so another client id would discard this link's session.
+                await attempt.run_in_thread(partial(probe_version_5, server, attempt, session))
+                self.socket.shutdown(socket.SHUT_RDWR)
+                return
 
     def ping(self) -> None:
         """Send a ping. `awaits_pong` is true until `receive` has read the response."""
@@ -207,6 +234,7 @@ class Link:
     def close(self) -> None:
         """Disconnect without waiting for the broker."""
         self._timer.cancel()
+        self._offering.cancel()
         self._unwatch()
         with suppress(OSError):
             self.socket.send(self._outgoing + b"\xe0\0")  # DISCONNECT
@@ -217,7 +245,7 @@ async def open_link(server: Server, session: Session | None = None, max_payload_
     """Connect to a broker. The caller must close the link. Raises ExchangeFailed, OSError."""
     attempt = Attempt()
     client = await attempt.run_in_thread(lambda: connect(server, attempt, session), discard=Connection.close)
-    return Link(client, max_payload_bytes)
+    return Link(client, max_payload_bytes, server, session)
 
 
 def remedy_for(error: Exception) -> str:

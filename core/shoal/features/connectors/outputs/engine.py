@@ -60,6 +60,10 @@ IDLE_RETRIES: Final = 20
 """While the target accepts nothing, the first waiting event is retried this often before all of them are."""
 REFUSALS_SHOWN: Final = 5
 WARN_EVERY_MS: Final = 3_600_000
+_HIDDEN_REFUSALS: Final = (
+    "it uses MQTT 3.1.1, on which refusals cannot be seen, so an event that the broker drops counts as sent: "
+    "use a broker with MQTT 5"
+)
 
 _log = logging.getLogger("shoal.connectors")
 
@@ -74,6 +78,7 @@ class Output:
         self._history = context.store.history
         self._place = Place(definition, context)
         self._url = _checked_url(definition, context)
+        self._target: Target | None = None
         self._prepared = asyncio.Event()
         self._batch_events = BATCH_EVENTS
         self._failures = 0
@@ -96,6 +101,7 @@ class Output:
                 self._prepared.set()
             try:
                 async with self._connected() as (target, target_id):
+                    self._target = target
                     keeper = target if isinstance(target, KeepsReceipts) else None
                     # This is true if the target was restored or replaced, and so may lack what was sent ahead.
                     if await self._place.follow(target_id, keeper.first_receipts if keeper else {}):
@@ -138,12 +144,14 @@ class Output:
         parked = await subscriptions.parked(name, count=REFUSALS_SHOWN) if stats.parked else []
         safe = self._context.activity.safe
         refusals = [Refusal(event.event_id, safe(event.reason)) for event in parked]
+        protocol = getattr(self._target, "protocol", None)
         return Counts(
             lag=stats.lag,
             parked=stats.parked,
             lost=await self._count_lost(name),
             refusals=refusals,
-            warnings=self._place.warnings.shown(),
+            warnings=self._place.warnings.shown() + [_HIDDEN_REFUSALS] * (protocol == "MQTT 3.1.1"),
+            protocol=protocol,
         )
 
     async def remove(self) -> None:
@@ -319,7 +327,7 @@ def create_target(url: str, origin: Origin, warn: Callable[[str], None] = _log.w
         case "mqtt" | "mqtts":
             from shoal.features.connectors.outputs.mqtt import MqttBroker
 
-            return MqttBroker(url, origin)
+            return MqttBroker(url, origin, warn)
     raise ValueError(
         f"the URL of an output must begin with one of {', '.join(PORTS['output'])}, followed by ://"
     )

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from typing import Final
 from urllib.parse import quote, unquote, urlsplit
 
 import msgspec
 from paho.mqtt.reasoncodes import ReasonCode
 
+from shoal.base.futures import cancel_and_wait
 from shoal.base.portable.sockets import reset_at_close
 from shoal.base.silence import moved, uses
 from shoal.features.connectors.definitions import PORTS
@@ -40,6 +42,10 @@ _RULES: Final = (
     "Unspecified error",
 )
 """The reasons that may come from a broker's own rules, such as an ACL, which can refuse some messages or all."""
+_SENT_IN_DOUBT: Final = (
+    "events were sent after a failed handshake had forced the older protocol, so the broker may have dropped some "
+    "without saying so: see the broker's log"
+)
 
 
 class _Disconnected(Exception):
@@ -61,7 +67,7 @@ class _Published(event_json.RecordedEvent, frozen=True):
 class MqttBroker:
     """Publishes to `mqtt(s)://HOST/TEMPLATE`. The constructor raises ValueError for a wrong URL."""
 
-    def __init__(self, url: str, origin: Origin) -> None:
+    def __init__(self, url: str, origin: Origin, warn: Callable[[str], None]) -> None:
         self._server = parse_server(url, PORTS["output"])
         parts = urlsplit(url)
         self._template = unquote(parts.path[1:]) or "shoal/{stream_id}"
@@ -70,28 +76,49 @@ class MqttBroker:
         check_template(self._template, ("store", "stream_id", "event_type"))
         self._store = origin.store
         self._origin = origin_of(origin.store, origin.history)
+        self._warn = warn
         self._link: Link | None = None
+        self._idling: list[asyncio.Task[None]] = []
         self._in_flight: dict[int, Event] = {}
         """The events that the broker has not acknowledged, by packet id."""
+
+    @property
+    def protocol(self) -> str | None:
+        """The protocol of the connection, if there is one."""
+        return self._link.protocol if self._link else None
 
     async def connect(self) -> None:
         with _as_target_error():
             self._link = await open_link(self._server)
+        self._idling = [asyncio.create_task(self._read_while_idle())]
+
+    async def _read_while_idle(self) -> None:
+        """Read the responses to pings, which would otherwise pile up. Drop the link if it ends."""
+        if (link := self._link) is not None:
+            with suppress(ExchangeFailed, OSError):  # The next batch connects again, and reports an outage.
+                while True:
+                    await link.receive("")
+            link.close()
+            self._link = None
 
     async def send(self, events: Sequence[Event]) -> Mapping[int, str]:
+        await cancel_and_wait(*self._idling)
         try:
-            return await self._publish(events)
-        except _Disconnected:
-            pass  # Any outage begins like this, so only a repetition casts suspicion on a message.
-        try:
+            # Any outage begins with a disconnection, so only a repetition casts suspicion on a message.
+            with suppress(_Disconnected):
+                return await self._publish(events)
             return await self._publish(events)
         except _Disconnected as error:
             raise Suspect(str(error)) from None
+        finally:
+            self._idling = [asyncio.create_task(self._read_while_idle())]
 
     async def _publish(self, events: Sequence[Event]) -> Mapping[int, str]:
         """Publish the events, on a new connection if the broker has ended the previous one."""
         with _as_target_error():
             link = self._link = self._link or await open_link(self._server)
+        if link.client.is_fallback_in_doubt:
+            self._warn(_SENT_IN_DOUBT)
         first_suspect_refusal = None
         refused: dict[int, str] = {}
         waiting = deque(events)
@@ -157,10 +184,13 @@ class MqttBroker:
         return msgspec.json.encode(msgspec.structs.replace(shown, clock_time=event.clock_time))
 
     async def close(self) -> None:
+        for task in self._idling:
+            task.cancel()
         if self._link is not None:
             if self._in_flight:
                 reset_at_close(self._link.socket)
             self._link.close()
+            self._link = None
 
 
 def _problem(topic: str, payload: bytes, link: Link) -> str | None:

@@ -106,6 +106,7 @@ function connectorCard(kind, connector, results) {
 		row(h("h2", {}, text(name)), kind, badge(status.state !== "failing", status.state)),
 		facts({
 			...ofKind,
+			Protocol: status.protocol && text(status.protocol),
 			Lost: number(status.lost),
 			Rate: `${number(status.rate_per_s)} events/s`,
 			"Last success": status.last_success_at ? time(status.last_success_at) : "none yet",
