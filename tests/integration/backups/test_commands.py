@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import shlex
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from shoal.base.futures import cancel_and_wait
 from shoal.node.node import Dependencies
 from shoal.server.shoald import Shoald
 from shoal.storage.backups.keeper import Keeper
@@ -63,6 +67,60 @@ async def test_an_empty_directory_in_the_place_of_backups_brings_a_warning(tmp_p
         await asyncio.to_thread(disk.rename, tmp_path / "away")
         disk.mkdir()
         assert "mounted" in await shoal("backup", disk, "--url", server.url)
+
+
+@pytest.fixture
+def mounts(tmp_path: Path, monkeypatch) -> set[Path]:
+    """The directories that count as mount points."""
+    mounted: set[Path] = set()
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "my state"))
+    monkeypatch.setattr(os.path, "ismount", lambda path: path in mounted or path == path.parent)
+    return mounted
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("name", ["link", "usb/a/b", "usb"])
+async def test_a_directory_is_refused_while_its_disk_is_not_mounted(tmp_path, mounts, name) -> None:
+    def change_disk(former: str, *, is_mounted: bool) -> None:
+        if usb.exists():
+            usb.rename(tmp_path / former)
+        (usb / "a/b" if is_mounted else usb).mkdir(parents=True)
+        (mounts.add if is_mounted else mounts.remove)(usb)
+
+    usb, directory = tmp_path / "usb", tmp_path / name
+    (tmp_path / "link").symlink_to("usb/a")
+    async with running_node(tmp_path / "data") as server:
+        backup = partial(shoal, "backup", directory, "--url", server.url)
+        for disk in ("first", "new"):
+            await asyncio.to_thread(change_disk, f"card before {disk}", is_mounted=True)
+            assert "added" in await backup()
+            await asyncio.to_thread(change_disk, disk, is_mounted=False)
+            for options in ((), (), ("--every", "1m"), ("--last",)):
+                error = await backup(*options, code=1)
+                assert f"no longer mounted at {usb}" in error
+            assert await asyncio.to_thread(os.listdir, usb) == []
+        command, record = shlex.split(error.split("`")[1])
+        assert command == "rm"
+        await asyncio.to_thread(os.unlink, record)
+        await asyncio.to_thread(lambda: directory.resolve().mkdir(parents=True, exist_ok=True))
+        for _ in range(2):
+            await backup()
+
+
+@pytest.mark.slow
+async def test_a_running_command_refuses_old_backups_beneath_the_mount_point(
+    tmp_path, mounts, capsys
+) -> None:
+    (usb := tmp_path / "usb").mkdir()
+    mounts.add(usb)
+    async with running_node(tmp_path / "data") as server:
+        await shoal("backup", usb, "--url", server.url)
+        target = Target((server.url,), None, "main")
+        keeping = asyncio.create_task(backup_directory.keep(usb, target, {}, 1_000, as_json=False))
+        await eventually(lambda: capsys.readouterr().out)
+        mounts.clear()
+        await eventually(lambda: "no longer mounted" in capsys.readouterr().err)
+        await cancel_and_wait(keeping)
 
 
 @pytest.mark.slow

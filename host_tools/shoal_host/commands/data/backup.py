@@ -60,11 +60,13 @@ def backup(
     no tokens and no keys. The token must have the role admin for all streams. To restore an increment you need
     every file since the full backup, so keep them all. With --json it prints one document: {"file", "bytes", "sha256"}.
     """
+    from shoal_host.commands.data.backup_directory import keep, require_disk
+
     params = {"consistency": "local"} if local else {}
     path = Path(file)
+    # Without its disk, a directory may be missing, and would then be taken for the name of a new file.
+    require_disk(path)
     if path.is_dir():
-        from shoal_host.commands.data.backup_directory import keep
-
         if after is not None:
             raise click.UsageError("a directory knows its last backup: leave out --after")
         run_until_signalled(keep(path, target, params, _every_ms(every, last=last), as_json=as_json))

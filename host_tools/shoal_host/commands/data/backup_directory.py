@@ -5,8 +5,8 @@ back into `_Rounds`: `_stored` when the directory is up to date, and `_ended` af
 failed. During a long round, a *beat* tells the nodes that the backup is still at work.
 
 If the command repeats, it outlasts an unavailable node, and after its first success also other errors of the node or
-the disk. A disk that is not mounted looks like an empty directory, so a file in the user's home remembers which
-directories have had backups.
+the disk. A disk that is not mounted looks like an empty directory, so files in the user's home remember which
+directories have had backups, and where their disks were mounted.
 
 `every_ms` is both the interval and a promise to the nodes, which report a backup that is overdue. With None (a single
 backup) or 0 (--last), only one round is made. None leaves an earlier promise as it is, and 0 withdraws it.
@@ -16,9 +16,11 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 import time
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing, nullcontext, suppress
+from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
@@ -180,6 +182,7 @@ class _Rounds:
 
     def _require_mounted(self) -> None:
         path = self._directory.path
+        require_disk(path)
         # This runs before the directory is locked for writing. `LOCK` is a file that an earlier round has left there,
         # and `MARKER` is one by which the owner marks a disk. An empty mount point has neither.
         if self._has_worked and not any((path / name).exists() for name in (LOCK, MARKER)):
@@ -254,8 +257,37 @@ def _key(path: Path) -> bytes:
     return path.resolve().as_uri().encode()
 
 
+def _up_to_mount_point(path: Path) -> Iterator[Path]:
+    """Yield the real path and its parents, and end with the one at which their disk is mounted."""
+    real = Path(os.path.realpath(path))
+    for each in (real, *real.parents):
+        yield each
+        if os.path.ismount(each):
+            return
+
+
+def _disk_record(mount_point: Path) -> Path:
+    """Return the file whose existence says that a disk at this place has had backups."""
+    # Only the place is recorded. Device numbers change between boots, and a new disk may replace the former one.
+    return _memory().with_name(f"backup-disk-{sha256(bytes(mount_point)).hexdigest()[:16]}")
+
+
+def require_disk(path: Path) -> None:
+    """Raise OSError if `path`, which need not exist, lies where a disk with backups was mounted, and none is now."""
+    *unmounted, _ = _up_to_mount_point(path)
+    for each in unmounted:
+        if os.path.exists(record := _disk_record(each)):  # noqa: PTH110 - never raises
+            raise OSError(
+                f"{path} was on a disk that is no longer mounted at {each}: mount that disk, or a new one. To back up "
+                f"there without it, create the directory if it is missing, and run `rm {shlex.quote(str(record))}`"
+            )
+
+
 def _remember(path: Path) -> None:
     try:
+        *_, mount_point = _up_to_mount_point(path)
+        if not (record := _disk_record(mount_point)).exists():
+            write_durably(record, bytes(mount_point))
         if _key(path) not in (known := _remembered()):
             write_durably(_memory(), b"\n".join([*known, _key(path)][-MOST_REMEMBERED:]))
     except OSError as error:
