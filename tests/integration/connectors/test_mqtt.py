@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, closing, suppress
 
 import pytest
 
-from shoal.errors import DiskFull, OutcomeUnknown
+from shoal.errors import DiskFull, OutcomeUnknown, StreamTombstoned
 from shoal.features.connectors.connector import Activity, ConnectorContext, ConnectorError
 from shoal.features.connectors.definitions import InputDefinition, server_of
 from shoal.features.connectors.mqtt import inbox, link
@@ -280,6 +280,66 @@ async def test_messages_that_cannot_be_stored_are_shown_and_the_others_continue(
     reasons = {each.subject: each.reason for each in counts.refusals}
     assert "1000000 bytes" in reasons["large"]
     assert "deleted permanently" in reasons["gone"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("topics", [["large"], ["gone"], ["large", "good", "gone"]])
+@pytest.mark.parametrize("write", ["batch", "counts"])
+@pytest.mark.parametrize("is_stored", [False, True])
+@pytest.mark.parametrize("restart", ["process", "task"])
+async def test_each_lost_message_is_counted_once_wherever_the_input_dies(
+    site, monkeypatch, topics, write, is_stored, restart
+):
+    def dying(save):
+        async def die(*arguments, **options):
+            if is_stored:
+                with suppress(StreamTombstoned):
+                    await save(*arguments, **options)
+            raise RuntimeError("killed")
+
+        return die
+
+    await site.store.streams.append("home/gone", ANY_VERSION, [NewEvent("e", {})])
+    await site.store.streams.delete("home/gone", hard=True)
+    async with site.running("#"):
+        await site.use_up_first_packet_id()
+        await eventually(lambda: site.activity.state, equal_to("running"))
+    messages = [(topic, "x" * 1_000_000 if topic == "large" else "1") for topic in topics]
+    await asyncio.to_thread(site.broker.publish_all, messages)
+    connector = site.input("#")
+    record = connector._recorder.record
+    with monkeypatch.context() as patch:
+
+        async def record_and_die(batch, unconfirmed_acks):
+            problems, documents = connector._recorder.problems, site.store.documents
+            if write == "counts":
+                patch.setattr(problems, "_context", problems._context._replace(save=dying(saving)))
+            else:
+                patch.setattr(documents, "save", dying(documents.save))
+            return await record(batch, unconfirmed_acks)
+
+        saving = connector._context.save
+        patch.setattr(connector._recorder, "record", record_and_die)
+        with pytest.raises(RuntimeError, match="killed"):
+            await asyncio.wait_for(connector.run(), waiting.TIMEOUT_S)
+    if restart == "task":
+        monkeypatch.setattr(site, "input", lambda *_: connector)
+    async with site.running("#") as connector:
+        assert await site.values() == [1] * topics.count("good")
+        counts = await connector.status()
+    lost = [topic for topic in topics if topic != "good"]
+    assert (counts.lost, [each.subject for each in counts.refusals]) == (len(lost), lost)
+
+
+@pytest.mark.slow
+async def test_a_new_input_does_not_inherit_the_losses_of_a_former_one_with_its_name(site):
+    async with site.running("a") as connector:
+        await site.publish("a", "x" * 1_000_000)
+        await eventually(lambda: b'"lost":1' in site.saved)
+    context = connector._context._replace(id="other", saved=b"null")
+    other = mqtt_input.MqttInput(InputDefinition(site.url, ("a",)), context)
+    await other._recorder.prepare(["a"])
+    assert (await other.status()).lost == 0
 
 
 @pytest.mark.slow

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
@@ -33,7 +34,7 @@ class Problems:
         self._context = context
         saved = msgspec.json.decode(context.saved, type=Counts | None) or Counts()
         self.skipped = saved.skipped
-        self._lost = saved.lost
+        self._lost = self._saved_lost = saved.lost
         self._refusals = saved.refusals
         self._unsaved = False
         self._warned_ms: list[int] = []
@@ -42,6 +43,20 @@ class Problems:
     def counts(self) -> Counts:
         """The counts of skipped and lost messages, and the latest problems."""
         return Counts(skipped=self.skipped, lost=self._lost, refusals=self._refusals)
+
+    @property
+    def unsaved_losses(self) -> dict[str, Counts]:
+        """Maps the input's id to `counts` if a message was lost since the last `save`, and is empty otherwise."""
+        return {self._context.id: self.counts} if self._lost > self._saved_lost else {}
+
+    def resume(self, losses: Mapping[str, Counts]) -> None:
+        """Count exactly the losses of the stored batches, given the `unsaved_losses` that the last one has."""
+        # The broker repeats the messages of a batch that was not stored, so those are counted again.
+        self._lost = self._saved_lost
+        if (counts := losses.get(self._context.id)) and counts.lost > self._lost:
+            self._lost = counts.lost
+            self._refusals = counts.refusals
+            self._unsaved = True
 
     def lose(self, topic: bytes, reason: str) -> None:
         """Record that a message could not be stored."""
@@ -79,6 +94,7 @@ class Problems:
         """Save new problems, so that the next leader shows them too. Raises Unavailable."""
         if self._unsaved:
             await self._context.save(msgspec.json.encode(self.counts))
+            self._saved_lost = self._lost
             self._unsaved = False
 
     def _refusal(self, topic: bytes, reason: str) -> Refusal:

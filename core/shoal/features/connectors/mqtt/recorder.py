@@ -41,6 +41,7 @@ from shoal.features.connectors.mqtt.mapping import Mapped, Mapping, is_own, orig
 from shoal.features.connectors.mqtt.packets import Message
 from shoal.features.connectors.mqtt.problems import Problems
 from shoal.features.connectors.mqtt.redeliveries import Redeliveries
+from shoal.features.connectors.views import Counts
 from shoal.model.machine.commands import TimedWrite
 from shoal.model.machine.feature_levels import RETAIN_SHOWN
 from shoal.outbound.mqtt import new_client_id
@@ -88,6 +89,8 @@ class _LastBatch(msgspec.Struct):
     """`Redeliveries.recent`, by which the next connection recognises the messages that the broker repeats."""
     topics: Topics = msgspec.field(default_factory=Topics)
     """The changes that are not in the table of last messages yet (see `last_messages`)."""
+    losses: dict[str, Counts] = {}
+    """`Problems.unsaved_losses`. A repeat is skipped, so a lost message must be counted in the write of `recent`."""
 
 
 def _known(earlier: Sequence[str], filters: Sequence[str]) -> list[str]:
@@ -141,6 +144,7 @@ class Recorder:
         Raises Unavailable.
         """
         await self._store.read_barrier(None)
+        self.problems.resume((await self._last_batch()).value.losses)
         revision = await self.session()
         saved = (
             revision.value
@@ -175,6 +179,7 @@ class Recorder:
         """
         self._resumed, self._copies = resumed, Copies(filters, changing=self._mapping.discovers)
         batch = await self._last_batch()
+        self.problems.resume(batch.value.losses)  # A former leader's batch may have arrived since `prepare`.
         base = await self.session()
         self._redeliveries = Redeliveries(batch.value.recent if resumed else {})
         session = base.value
@@ -303,8 +308,9 @@ class Recorder:
         # A successful save stores the batch's id, which ends the loop. If a stream was deleted permanently, the save is
         # tried again without that stream's events.
         while (base := await self._last_batch()).value.id != batch.id:
-            # There is no event, and no topic's last message has changed, so a write would record nothing of use.
-            if not events and batch.topics.last == base.value.topics.last:
+            batch.losses = self.problems.unsaved_losses
+            # Without an event, a loss or a change of a topic's last message, a write would record nothing of use.
+            if not events and not batch.losses and batch.topics.last == base.value.topics.last:
                 return
             writes: list[TimedWrite] = []
             for _, (stream_id, event, _) in events:
