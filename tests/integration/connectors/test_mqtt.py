@@ -332,6 +332,17 @@ async def test_each_lost_message_is_counted_once_wherever_the_input_dies(
 
 
 @pytest.mark.slow
+@both_versions
+async def test_a_retained_message_that_cannot_be_stored_is_counted_once(site):
+    for published in (1, 2):
+        await site.publish("a", "x" * 1_000_000, retain=True)
+        for _ in range(2):
+            async with site.running("a") as connector:
+                await site.use_up_first_packet_id()
+                assert (await connector.status()).lost == published
+
+
+@pytest.mark.slow
 async def test_a_new_input_does_not_inherit_the_losses_of_a_former_one_with_its_name(site):
     async with site.running("a") as connector:
         await site.publish("a", "x" * 1_000_000)

@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from shoal.features.connectors.connector import ConnectorContext
+from shoal.features.connectors.mqtt.packets import Message
 from shoal.features.connectors.views import Counts, Refusal
 
 # A problem's kind is told from its texts: a lost session has the subject `_SESSION`, a warning has a reason that begins
@@ -58,11 +59,15 @@ class Problems:
             self._refusals = counts.refusals
             self._unsaved = True
 
-    def lose(self, topic: bytes, reason: str) -> None:
-        """Record that a message could not be stored."""
-        self._add(msgspec.structs.replace(self._refusal(topic, reason), excludable=True))
-        self._lost += 1
-        self._unsaved = True
+    def lose(self, message: Message, reason: str) -> None:
+        """Record that a message could not be stored, unless it is the replay of one whose loss is listed."""
+        refusal = msgspec.structs.replace(self._refusal(message.topic, reason), excludable=True)
+        # With `shows_retain`, a new message of QoS 1 can look like a replay.
+        is_replay = message.replayed and not (message.shows_retain and message.packet_id)
+        if not (is_replay and refusal in self._refusals):
+            self._add(refusal)
+            self._lost += 1
+            self._unsaved = True
 
     def warn(self, topic: bytes, how: str) -> None:
         """Record that a message was stored in an unexpected way. `how` begins with "stored"."""

@@ -275,7 +275,7 @@ class Recorder:
                 if not is_own(message.payload, store, history, origin):
                     mapped = self._mapping.event_of(message, event_id, now_us)
             except InvalidRequest as error:
-                self.problems.lose(message.topic, error.detail)
+                self.problems.lose(message, error.detail)
             else:
                 if mapped is None:
                     self.problems.skipped += 1
@@ -322,7 +322,7 @@ class Recorder:
             except StreamTombstoned as error:
                 for message, mapped in events:
                     if mapped.stream_id == error.stream_id:
-                        self.problems.lose(message.topic, f"{error.detail}: exclude the topic")
+                        self.problems.lose(message, f"{error.detail}: exclude the topic")
                         # The message is not stored, so it must not be remembered as its topic's last one.
                         batch.topics.last[short_digest(message.topic)] = Last()
                 events[:] = [each for each in events if each[1].stream_id != error.stream_id]
