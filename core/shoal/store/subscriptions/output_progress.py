@@ -17,6 +17,7 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import chain
 from typing import Final
 
 from shoal.errors import AlreadyExists, DatabaseCorrupt, NotFound
@@ -68,12 +69,29 @@ class OutputFeed:
         self._saving: asyncio.Future[object] | None = None
         self._reading: asyncio.Task[None] | None = None
         self._woken = asyncio.Event()
+        self._batch: list[Row] = []
+        self._ahead: list[Row] = []
+        self._deletes = 0
+        """The store's count of deletes when the last results of `next` and `look_ahead` were known to exist."""
 
     async def next(self, count: int) -> list[Row]:
         """Return up to `count` events for the connector to send, or [] if none is ready.
 
         Raises Unavailable, NotFound.
         """
+        self._deletes = self._context.memory.deletes
+        self._batch = await self._next(count)
+        return self._batch
+
+    def is_outdated(self) -> bool:
+        """Whether an event that `next` or `look_ahead` last returned may be removed. If so, open a new feed."""
+        memory = self._context.memory
+        if memory.any_deleted(chain(self._batch, self._ahead), self._deletes):
+            return True
+        self._deletes = memory.deletes
+        return False
+
+    async def _next(self, count: int) -> list[Row]:
         context = self._context
         while self._replays_wanted:
             # Wait until the previous batch is recorded as sent. Otherwise the query below would return its events
@@ -121,7 +139,8 @@ class OutputFeed:
         if reading is not None:
             await reading
         with copying():
-            return await self._source.next(count)
+            self._ahead = await self._source.next(count)
+        return self._ahead
 
     async def finish(self, rows: list[Row], refused: Mapping[int, str]) -> None:
         """Start saving the result of a batch that was sent to an external system.
@@ -174,6 +193,7 @@ class OutputFeed:
         If the result of sending a batch has not been saved yet, that batch will be sent again later.
         """
         self._source.close()
+        self._batch = self._ahead = []
         for work in (self._saving, self._reading):
             if work is not None and not work.cancel() and not work.cancelled():
                 work.exception()  # retrieve the exception, or asyncio would log it

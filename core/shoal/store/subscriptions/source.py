@@ -20,7 +20,7 @@ from typing import Any
 
 from shoal.model.delivery.selectors import Selector
 from shoal.model.machine.sizes import row_bytes
-from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
+from shoal.model.rows import POSITION, VERSION, Row
 from shoal.store.common.ports import Bounds, Queries
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.subscriptions.wakeup_index import WakeupIndex
@@ -89,13 +89,8 @@ class EventCursor:
 
     @property
     def is_outdated(self) -> bool:
-        """Whether events of the buffered streams may have been removed since the buffer was filled."""
-        memory = self._context.memory
-        deletes = memory.deletes - self._deletes
-        if not (deletes and self._ahead):
-            return False
-        streams = set(islice(reversed(memory.last_deleted), deletes))
-        return deletes > len(memory.last_deleted) or any(row[STREAM_ID] in streams for row in self._ahead)
+        """Whether buffered events may have been removed since the buffer was filled."""
+        return self._context.memory.any_deleted(self._ahead, self._deletes)
 
     async def fill(self, count: int) -> None:
         """Read ahead, unless rows are already buffered. Do not call this while `next` is running."""

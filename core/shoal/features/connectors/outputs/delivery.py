@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from shoal.base.silence import unless_silent
-from shoal.features.connectors.outputs.target import Refused, Suspect, Target
+from shoal.features.connectors.outputs.target import Refused, Suspect, Target, begin_attempt
 from shoal.types import Event
 
 
@@ -23,10 +23,11 @@ class Outcome(NamedTuple):
 async def deliver(target: Target, events: Sequence[Event], silence_s: float) -> Outcome:
     """Send the events. If the target refuses the whole batch, bisect the batch to find the offending events.
 
-    Raises TimeoutError if nothing moves for `silence_s`.
+    Raises TimeoutError if nothing moves for `silence_s`, and Outdated if an event has been removed meanwhile.
     """
     if not events:
         return Outcome({})
+    begin_attempt()
     try:
         async with unless_silent(silence_s):
             return Outcome(await target.send(events))

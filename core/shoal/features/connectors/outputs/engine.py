@@ -34,7 +34,15 @@ from shoal.features.connectors.connector import ConnectorContext, ConnectorError
 from shoal.features.connectors.definitions import PORTS, OutputDefinition
 from shoal.features.connectors.outputs.delivery import Outcome, deliver
 from shoal.features.connectors.outputs.place import Place
-from shoal.features.connectors.outputs.target import KeepsReceipts, Origin, Outage, Target, WrongSetup
+from shoal.features.connectors.outputs.target import (
+    IS_OUTDATED,
+    KeepsReceipts,
+    Origin,
+    Outage,
+    Outdated,
+    Target,
+    WrongSetup,
+)
 from shoal.features.connectors.views import Counts, Refusal
 from shoal.model.encoding.names import check_text, check_writable_stream_id
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
@@ -112,7 +120,10 @@ class Output:
                             # Shut out any other run that writes under this output's name.
                             await self._place.fence_off(keeper)
                     with self._store.output_progress.feed(self._context.name) as feed:
+                        IS_OUTDATED.set(feed.is_outdated)
                         await self._send_all(feed, target, keeper)
+            except Outdated:
+                continue  # The next feed reads what is left of the batch. The store has counted the rest as lost.
             except (Outage, WrongSetup, OSError) as error:
                 self._prepared.set()
                 self._failures += 1
@@ -195,8 +206,8 @@ class Output:
                 keeper.ledger = None if feed.is_replay(rows) else place.saved.ledger
             try:
                 refused, doubt = await self._deliver(target, rows)
-            except (Outage, WrongSetup, OSError):
-                # Halve the batch size, in case the target needs too long to store so much, or the link often breaks.
+            except (Outage, WrongSetup, OSError, Outdated):
+                # Halve the batch size, in case the target needs too long to store so much, or is often interrupted.
                 self._batch_events = max(1, len(rows) // 2)
                 await feed.saved()
                 raise

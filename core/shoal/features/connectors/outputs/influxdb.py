@@ -24,7 +24,7 @@ from shoal.features.connectors.outputs.influxdb_points import (
     to_points,
 )
 from shoal.features.connectors.outputs.influxdb_replies import Reply, read_reply
-from shoal.features.connectors.outputs.target import Outage, Refused, url_options
+from shoal.features.connectors.outputs.target import Outage, Refused, begin_attempt, url_options
 from shoal.outbound.attempt import RESPONSE_BYTES, verifying_context
 from shoal.types import Event
 
@@ -186,6 +186,7 @@ class Influxdb:
 
     async def _refusal_of(self, points: Sequence[Point]) -> Reply | None:
         """Write the points. Return the response if InfluxDB refuses some of them. Raises Outage, WrongSetup."""
+        begin_attempt()
         reply = await self._write(points)
         if reply.status == HTTPStatus.NO_CONTENT:
             return None

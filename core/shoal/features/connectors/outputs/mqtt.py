@@ -20,7 +20,14 @@ from shoal.features.connectors.definitions import PORTS
 from shoal.features.connectors.mqtt.link import Link, open_link, remedy_for
 from shoal.features.connectors.mqtt.mapping import origin_of
 from shoal.features.connectors.mqtt.topics import PLACEHOLDER, check_template
-from shoal.features.connectors.outputs.target import Origin, Outage, Refused, Suspect, WrongSetup
+from shoal.features.connectors.outputs.target import (
+    Origin,
+    Outage,
+    Refused,
+    Suspect,
+    WrongSetup,
+    begin_attempt,
+)
 from shoal.model import event_json
 from shoal.outbound.attempt import ExchangeFailed
 from shoal.outbound.mqtt import CLOSED_ON_PUBLISH, MESSAGE_REFUSALS, ConnectionEnded
@@ -128,6 +135,7 @@ class MqttBroker:
         while waiting or in_flight:
             # A broker may allow up to 65,535 messages in flight. The cap bounds how many the client holds in memory.
             while waiting and len(in_flight) < min(link.limit("ReceiveMaximum", _WINDOW), 1_000):
+                begin_attempt()
                 event = waiting.popleft()
                 try:
                     topic = self._topic(event)

@@ -36,7 +36,14 @@ from shoal.features.connectors.outputs.postgresql_table import (
     quoted,
     to_rows,
 )
-from shoal.features.connectors.outputs.target import Outage, Refused, Suspect, WrongSetup, url_options
+from shoal.features.connectors.outputs.target import (
+    Outage,
+    Refused,
+    Suspect,
+    WrongSetup,
+    begin_attempt,
+    url_options,
+)
 from shoal.outbound.attempt import verifying_context
 from shoal.types import Event
 
@@ -224,6 +231,7 @@ class Postgresql:
             with _translated_errors():
                 await connection.execute("ROLLBACK")
                 if len(rows) == 1:
+                    begin_attempt()
                     await _check_values(connection, rows[0])
             raise
         return refused
@@ -241,6 +249,7 @@ class Postgresql:
             # Fall back to INSERT. COPY is twice as fast, but it cannot skip duplicate rows and does not support
             # row-level security.
             await connection.execute(f"ROLLBACK; {_BEGIN}")
+            begin_attempt()
             await connection.execute(table.insert, *([row[n] for row in rows] for n in range(len(COLUMNS))))
         # Another output, or a test of this one, may have recreated a dropped table since this connection was opened.
         if await connection.fetchval(FIND_ID, table.name) != self._table_id:
