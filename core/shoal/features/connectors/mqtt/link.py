@@ -87,7 +87,8 @@ class Link:
             with suppress(ExchangeFailed, OSError):
                 # Some brokers allow each user only one session, so another client id would discard this link's session.
                 await attempt.run_in_thread(partial(probe_version_5, server, attempt, session))
-                self.socket.shutdown(socket.SHUT_RDWR)
+                # The method of a TLS socket would also end the decryption of the bytes that are still unread.
+                socket.socket.shutdown(self.socket, socket.SHUT_RDWR)
                 return
 
     def ping(self) -> None:
