@@ -271,13 +271,13 @@ def _with_saved_start(target: Target, name: str, definition: OutputDefinition) -
 
 
 def _describe(shown: Input | Output) -> str:
-    protocol = f" with {shown.status.protocol}" if shown.status.protocol else ""
     if isinstance(shown, InputDefinition):
         gathering = f", gathered for {shown.gather_ms / 1000:g}s" if shown.gather_ms else ""
         # `DISCOVERED` is no real topic. It fills an empty list of topics, which earlier clients would refuse.
         own = " ".join(each for each in shown.topics if each != DISCOVERED)
         topics = " and ".join(filter(None, [own, "discovered topics" if shown.discover else ""]))
-        return f"{topics} from {shown.url}{protocol}{gathering}"
+        return f"{topics} from {shown.url}{gathering}"
+    protocol = f" with {shown.status.protocol}" if shown.status.protocol else ""
     return f"{shown.stream_pattern or 'all streams'} to {shown.url}{protocol}"
 
 
