@@ -2,12 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
+from typing import Final, NamedTuple
 
 from shoal.base.silence import unless_silent
-from shoal.features.connectors.outputs.target import Refused, Suspect, Target, begin_attempt
+from shoal.features.connectors.outputs.target import Refused, Suspect, Target
 from shoal.types import Event
+
+
+class Outdated(Exception):
+    """An event of the batch was removed from the store, so the output must read the batch again."""
+
+
+IS_OUTDATED: Final = ContextVar[Callable[[], bool]]("is_outdated", default=lambda: False)
+"""The output's test of whether its current batch has a removed event."""
+
+
+def begin_attempt() -> None:
+    """Call this whenever events from memory are about to be sent, so that no erased one is. Raises Outdated."""
+    if IS_OUTDATED.get()():
+        raise Outdated
 
 
 class Outcome(NamedTuple):

@@ -32,17 +32,9 @@ from shoal.base.silence import unless_silent
 from shoal.errors import InvalidRequest, StreamNotFound
 from shoal.features.connectors.connector import ConnectorContext, ConnectorError
 from shoal.features.connectors.definitions import PORTS, OutputDefinition
-from shoal.features.connectors.outputs.delivery import Outcome, deliver
+from shoal.features.connectors.outputs.delivery import IS_OUTDATED, Outcome, Outdated, deliver
 from shoal.features.connectors.outputs.place import Place
-from shoal.features.connectors.outputs.target import (
-    IS_OUTDATED,
-    KeepsReceipts,
-    Origin,
-    Outage,
-    Outdated,
-    Target,
-    WrongSetup,
-)
+from shoal.features.connectors.outputs.target import KeepsReceipts, Origin, Outage, Target, WrongSetup
 from shoal.features.connectors.views import Counts, Refusal
 from shoal.model.encoding.names import check_text, check_writable_stream_id
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX

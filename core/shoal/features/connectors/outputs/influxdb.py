@@ -15,6 +15,7 @@ import aiohttp
 from yarl import URL
 
 from shoal.features.connectors.definitions import server_of
+from shoal.features.connectors.outputs.delivery import begin_attempt
 from shoal.features.connectors.outputs.http_session import HttpSession
 from shoal.features.connectors.outputs.influxdb_points import (
     Field,
@@ -24,7 +25,7 @@ from shoal.features.connectors.outputs.influxdb_points import (
     to_points,
 )
 from shoal.features.connectors.outputs.influxdb_replies import Reply, read_reply
-from shoal.features.connectors.outputs.target import Outage, Refused, begin_attempt, url_options
+from shoal.features.connectors.outputs.target import Outage, Refused, url_options
 from shoal.outbound.attempt import RESPONSE_BYTES, verifying_context
 from shoal.types import Event
 

@@ -20,14 +20,8 @@ from shoal.features.connectors.definitions import PORTS
 from shoal.features.connectors.mqtt.link import Link, open_link, remedy_for
 from shoal.features.connectors.mqtt.mapping import origin_of
 from shoal.features.connectors.mqtt.topics import PLACEHOLDER, check_template
-from shoal.features.connectors.outputs.target import (
-    Origin,
-    Outage,
-    Refused,
-    Suspect,
-    WrongSetup,
-    begin_attempt,
-)
+from shoal.features.connectors.outputs.delivery import begin_attempt
+from shoal.features.connectors.outputs.target import Origin, Outage, Refused, Suspect, WrongSetup
 from shoal.model import event_json
 from shoal.outbound.attempt import ExchangeFailed
 from shoal.outbound.mqtt import CLOSED_ON_PUBLISH, MESSAGE_REFUSALS, ConnectionEnded

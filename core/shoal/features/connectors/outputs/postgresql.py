@@ -15,6 +15,7 @@ from shoal.base.installation import fitting
 from shoal.base.portable.sockets import reset_at_close
 from shoal.base.silence import moved, uses
 from shoal.features.connectors.definitions import server_of
+from shoal.features.connectors.outputs.delivery import begin_attempt
 from shoal.features.connectors.outputs.postgresql_errors import (
     DENIED,
     NO_SCHEMA,
@@ -36,14 +37,7 @@ from shoal.features.connectors.outputs.postgresql_table import (
     quoted,
     to_rows,
 )
-from shoal.features.connectors.outputs.target import (
-    Outage,
-    Refused,
-    Suspect,
-    WrongSetup,
-    begin_attempt,
-    url_options,
-)
+from shoal.features.connectors.outputs.target import Outage, Refused, Suspect, WrongSetup, url_options
 from shoal.outbound.attempt import verifying_context
 from shoal.types import Event
 

@@ -6,9 +6,8 @@ text, because `Activity.safe` masks the secret first and shortens the message af
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextvars import ContextVar
-from typing import Final, NamedTuple, Protocol, runtime_checkable
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple, Protocol, runtime_checkable
 from urllib.parse import parse_qsl, urlsplit
 
 from shoal.features.connectors.outputs.ledger import Ledger
@@ -44,20 +43,6 @@ class Suspect(WrongSetup):
         self.refused = refused
 
 
-class Outdated(Exception):
-    """An event of the batch was removed from the store, so the output must read the batch again."""
-
-
-IS_OUTDATED: Final = ContextVar[Callable[[], bool]]("is_outdated", default=lambda: False)
-"""The output's test of whether its current batch has a removed event."""
-
-
-def begin_attempt() -> None:
-    """Call this whenever events from memory are about to be sent, so that no erased one is. Raises Outdated."""
-    if IS_OUTDATED.get()():
-        raise Outdated
-
-
 class Origin(NamedTuple):
     """Identifies where sent events come from: the output connector's name, the store's name, and `history`.
 
@@ -91,8 +76,8 @@ class Target(Protocol):
         """Send `events` to the external system in position order. Some of them may have been sent before.
 
         Return the events that the system refused because of their content, as a map from position to reason. All other
-        events were delivered. Call `begin_attempt` before each further request that has events. Raises Outage,
-        WrongSetup, Refused, Suspect, Outdated.
+        events were delivered. Call `delivery.begin_attempt` before each further request that has events. Raises
+        Outage, WrongSetup, Refused, Suspect, Outdated.
         """
 
     async def close(self) -> None:
