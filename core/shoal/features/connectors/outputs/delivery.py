@@ -11,7 +11,7 @@ from shoal.features.connectors.outputs.target import Refused, Suspect, Target
 from shoal.types import Event
 
 
-class Outdated(Exception):
+class BatchOutdated(Exception):
     """An event of the batch was removed from the store, so the output must read the batch again."""
 
 
@@ -20,9 +20,9 @@ IS_OUTDATED: Final = ContextVar[Callable[[], bool]]("is_outdated", default=lambd
 
 
 def begin_attempt() -> None:
-    """Call this whenever events from memory are about to be sent, so that no erased one is. Raises Outdated."""
+    """Call this whenever events from memory are about to be sent, so that no erased one is. Raises BatchOutdated."""
     if IS_OUTDATED.get()():
-        raise Outdated
+        raise BatchOutdated
 
 
 class Outcome(NamedTuple):
@@ -38,7 +38,7 @@ class Outcome(NamedTuple):
 async def deliver(target: Target, events: Sequence[Event], silence_s: float) -> Outcome:
     """Send the events. If the target refuses the whole batch, bisect the batch to find the offending events.
 
-    Raises TimeoutError if nothing moves for `silence_s`, and Outdated if an event has been removed meanwhile.
+    Raises TimeoutError if nothing moves for `silence_s`, and BatchOutdated if an event has been removed meanwhile.
     """
     if not events:
         return Outcome({})

@@ -32,7 +32,7 @@ from shoal.base.silence import unless_silent
 from shoal.errors import InvalidRequest, StreamNotFound
 from shoal.features.connectors.connector import ConnectorContext, ConnectorError
 from shoal.features.connectors.definitions import PORTS, OutputDefinition
-from shoal.features.connectors.outputs.delivery import IS_OUTDATED, Outcome, Outdated, deliver
+from shoal.features.connectors.outputs.delivery import IS_OUTDATED, BatchOutdated, Outcome, deliver
 from shoal.features.connectors.outputs.place import Place
 from shoal.features.connectors.outputs.target import KeepsReceipts, Origin, Outage, Target, WrongSetup
 from shoal.features.connectors.views import Counts, Refusal
@@ -114,7 +114,7 @@ class Output:
                     with self._store.output_progress.feed(self._context.name) as feed:
                         IS_OUTDATED.set(feed.is_outdated)
                         await self._send_all(feed, target, keeper)
-            except Outdated:
+            except BatchOutdated:
                 continue  # The next feed reads what is left of the batch. The store has counted the rest as lost.
             except (Outage, WrongSetup, OSError) as error:
                 self._prepared.set()
@@ -198,7 +198,7 @@ class Output:
                 keeper.ledger = None if feed.is_replay(rows) else place.saved.ledger
             try:
                 refused, doubt = await self._deliver(target, rows)
-            except (Outage, WrongSetup, OSError, Outdated):
+            except (Outage, WrongSetup, OSError, BatchOutdated):
                 # Halve the batch size, in case the target needs too long to store so much, or is often interrupted.
                 self._batch_events = max(1, len(rows) // 2)
                 await feed.saved()

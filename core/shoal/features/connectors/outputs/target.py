@@ -77,7 +77,7 @@ class Target(Protocol):
 
         Return the events that the system refused because of their content, as a map from position to reason. All other
         events were delivered. Call `delivery.begin_attempt` before each further request that has events. Raises
-        Outage, WrongSetup, Refused, Suspect, Outdated.
+        Outage, WrongSetup, Refused, Suspect, BatchOutdated.
         """
 
     async def close(self) -> None:
