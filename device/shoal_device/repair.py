@@ -20,6 +20,7 @@ from shoal.firmware.status import REPAIR_PORT, SystemStatus
 from shoal.http.protocol import problems
 from shoal.http.protocol.auth import Authenticator
 from shoal.http.protocol.connections import Connections
+from shoal.http.protocol.interruption import Watchdog
 from shoal.http.tls import load_certificate
 from shoal.security.served_files import ServedFiles
 from shoal.security.tokens import TokenFile
@@ -62,6 +63,7 @@ class RepairPort:
         self._api = api
         self._report = report
         self._authenticator = Authenticator(TokenFile(paths.store), needs_tokens=True)
+        self._watchdog = Watchdog(self._authenticator, asyncio.Event())
         self._ready_s: float | None = None
         """When the store was last seen ready, or else the time of the first `update`."""
         self._reason = ""
@@ -140,6 +142,7 @@ class RepairPort:
         except (Unauthorized, ConfigError):
             # ConfigError: the token file is damaged, and that has already been logged.
             return await self._refuse(request)
+        self._watchdog.admit(access)
         return await self._api(request)
 
     async def _refuse(self, request: web.BaseRequest) -> web.StreamResponse:  # noqa: ARG002 - aiohttp passes it

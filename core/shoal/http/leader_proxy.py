@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final, Protocol, cast
 from weakref import WeakSet
@@ -21,10 +21,10 @@ from yarl import URL
 
 from shoal.base import silence
 from shoal.errors import NoLeader, OutcomeUnknown, ShuttingDown
-from shoal.http.protocol import cancellation
 from shoal.http.protocol.auth import ACCESS, EVERYTHING, encode_access
 from shoal.http.protocol.connections import Connection
 from shoal.http.protocol.context import CLIENT, HISTORY, Call
+from shoal.http.protocol.interruption import Interruptible
 from shoal.http.protocol.negotiation import SSE
 from shoal.http.protocol.pacing import LARGE_BYTES, disconnect
 from shoal.http.protocol.routing import request_target
@@ -173,12 +173,14 @@ class LeaderProxy:
         Raises NoLeader or TooBusy if the request was not sent, and OutcomeUnknown if no response arrived.
         """
         node_id, address = self._leader.where()
-        upstream = await cancellation.run(call, self._exchange(call, body, node_id, address), None)
-        if upstream is None:
-            raise ShuttingDown(
-                "the node is shutting down; it is not known whether the leader carried out the request",
-                outcome="unknown",
-            )
+        call.cancel_if_lost()
+        try:
+            # The leader may have proposed a write, so only its response says what became of that.
+            with Interruptible(is_long=True, is_live=True) if call.route.interruptible else nullcontext():
+                upstream = await self._exchange(call, body, node_id, address)
+        except ShuttingDown as error:
+            error.outcome = "unknown"  # the leader may have leased events to a pull
+            raise
         # A leader of an older release may not know the request. The route's hook then raises a clearer error.
         if upstream.status in {400, 404} and call.route.explain_refusal is not None:
             call.route.explain_refusal(call, body)

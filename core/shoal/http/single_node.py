@@ -52,6 +52,10 @@ class SingleNode:
         """Return None: a standalone node is never unavailable because of other nodes."""
         return None
 
+    def is_transferring(self) -> bool:
+        """Return False, because there is no other member."""
+        return False
+
     @property
     def peer_port(self) -> int | None:
         """Always None, because no other node connects to this one."""

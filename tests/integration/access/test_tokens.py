@@ -184,11 +184,11 @@ async def test_revoking_the_last_token_does_not_disable_authentication(
     await authenticator.refresh()
     with pytest.raises(Unauthorized):
         authenticator.authorize_cached("read", None)
-    assert await authenticator.still_valid(authenticator.authorize_cached("read", f"Bearer {text}"))
+    assert authenticator.why_invalid(authenticator.authorize_cached("read", f"Bearer {text}")) is None
     await asyncio.to_thread(lambda: tokens.remove(tokens.tokens()[0].id))
     for is_open in (False, open_without):
         await authenticator.refresh()
-        assert await authenticator.still_valid(EVERYTHING) is is_open
+        assert (authenticator.why_invalid(EVERYTHING) is None) is is_open
         if is_open:
             assert authenticator.authorize_cached("admin", None) is EVERYTHING
         else:
@@ -223,7 +223,7 @@ async def test_the_authenticator_is_stale_until_it_reads_the_tokens_and_caches_t
     assert authenticator.authorize_cached("read", f"Bearer {source.text}").token == source.token
     now = auth.FRESH_S + 0.01
     assert authenticator.stale
-    assert not await authenticator.still_valid(EVERYTHING)
+    assert not await authenticator.allows_anyone()
     assert (source.reads, authenticator.stale) == (2, False)
 
 

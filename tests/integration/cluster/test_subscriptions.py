@@ -13,7 +13,7 @@ from msgspec import structs
 
 import shoal
 from shoal.errors import Timeout
-from shoal.http.protocol import cancellation
+from shoal.http.protocol.context import Call
 from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster
 from tests.support.fixtures.consumers import leases, pull
 from tests.support.fixtures.tokens import add, bearer
@@ -259,16 +259,13 @@ async def test_a_waiting_pull_reads_only_the_subscription_that_was_checked(
     await node.call("PUT", ONE, PUBLIC, headers=admin)
     await node.call("PUT", "/v1/subscriptions/t", ALL, headers=admin)
     await node.append("secret", 1, headers=admin)
-    loop, run = asyncio.get_running_loop(), cancellation.run
-
-    def decided() -> None:
-        memory["s"] = structs.replace(memory["t"], name="s")
+    run = Call.long_poll
 
     async def later(call: Any, work: Any, left: Any) -> Any:
-        loop.call_soon(decided)
+        memory["s"] = structs.replace(memory["t"], name="s")
         return await run(call, work, left)
 
-    monkeypatch.setattr(cancellation, "run", later)
+    monkeypatch.setattr(Call, "long_poll", later)
     pulled = await node.call("POST", f"{ONE}/pull", {"wait_ms": 100}, headers=bearer(text))
     assert (pulled.status, pulled.code) == (403, "forbidden")
 

@@ -19,6 +19,7 @@ from shoal_device.updates.rauc import RaucEngine
 from shoal_device.updates.service import UpdateService
 from tests.support.fixtures.board_files import board_paths, publish
 from tests.support.fixtures.http_node import running_node
+from tests.support.fixtures.tokens import add, revoke
 from tests.support.waiting import eventually
 
 HOST = socket.inet_ntoa(b"\x7f" + os.getpid().to_bytes(3))
@@ -50,6 +51,15 @@ async def test_the_repair_port_listens_only_when_needed_and_only_to_admins(tmp_p
         # Tokens are cached briefly.
         status, *_ = await eventually(partial(ask, token), lambda response: response[0] != 401)
         assert status == expected
+    revoked = await add(paths.store, "admin")
+    await eventually(partial(ask, revoked), lambda response: response[0] == 200)
+    reader, writer = await asyncio.open_connection(HOST, REPAIR_PORT)
+    head = f"PUT /v1/device/bundles/{'0' * 64} HTTP/1.1\r\nHost: board\r\nAuthorization: Bearer {revoked}\r\n"
+    writer.write(f"{head}Content-Length: 9\r\nExpect: 100-continue\r\n\r\n".encode())
+    await reader.readuntil(b"100 Continue\r\n\r\n")
+    await revoke(paths.store, revoked)
+    assert b" 401 " in await reader.readline()
+    writer.close()
     await port.update(publish(paths), 100)
     with pytest.raises(aiohttp.ClientConnectorError):
         await ask()

@@ -149,6 +149,7 @@ async def test_a_push_through_a_follower_ends_when_its_token_is_revoked(
     monkeypatch.setattr(token_sync, "POLL_S", 3_600)
     monkeypatch.setattr(auth, "FRESH_S", 0.0)
     monkeypatch.setattr(auth, "WATCH_S", 0.01)
+    monkeypatch.setattr("shoal.http.protocol.interruption.STUCK_CHECKS", 10**6)
     leader, follower = await two(cluster)
     await add(cluster.directory / "n1", "admin")
     token = await add(cluster.directory / "n2", "admin")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import Final
 
@@ -26,9 +26,10 @@ from shoal.errors import (
 )
 from shoal.http.formats.ndjson import one_line
 from shoal.http.formats.subscription_bodies import delivered
-from shoal.http.protocol import cancellation, event_source, negotiation, problems
+from shoal.http.protocol import event_source, negotiation, problems
 from shoal.http.protocol.connections import Connection
 from shoal.http.protocol.context import HISTORY, Call
+from shoal.http.protocol.interruption import Interruptible
 from shoal.http.protocol.live_writer import LiveWriter
 from shoal.http.protocol.params import whole
 from shoal.model import event_json
@@ -108,7 +109,7 @@ async def _position_before(call: Call, start: int) -> int:
 async def _serve(
     call: Call, send: Callable[[LiveWriter], Awaitable[None]], *, sends_end: bool = False
 ) -> web.StreamResponse:
-    """Run `send` until the client disconnects, its token is revoked, the store is replaced, or the server stops."""
+    """Run `send` until the client disconnects, the store is replaced, or the watchdog ends the response."""
     context = call.context
     store = call.store
     headers = context.response_headers(store)
@@ -120,12 +121,11 @@ async def _serve(
     writer = LiveWriter(call, response)
     delivery = asyncio.create_task(_deliver(call, send, writer, response, sends_end=sends_end))
     wait_s = _FIRST_S
+    reason = None
     try:
-        async with cancellation.stop_signals(call) as signals:
-            while store.history == headers[HISTORY] and await context.authenticator.still_valid(call.access):
-                done, _ = await asyncio.wait(
-                    {delivery, *signals}, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED
-                )
+        with Interruptible(is_long=True, is_live=call.request.query.get("consistency") != "local"):
+            while store.history == headers[HISTORY]:
+                done, _ = await asyncio.wait({delivery}, timeout=wait_s)
                 if done:
                     break
                 if response.prepared:
@@ -133,8 +133,15 @@ async def _serve(
                 else:
                     await response.prepare(call.request)
                 wait_s = context.config.http.heartbeat_ms / 1000
+    except ShoalError as error:
+        reason = error
     finally:
-        await cancellation.cancel(delivery)
+        delivery.cancel()
+        await asyncio.wait({delivery})
+        with suppress(asyncio.CancelledError, ShuttingDown):
+            delivery.result()
+    if reason is not None and not isinstance(reason, ShuttingDown):
+        await writer.write_between_blocks(event_source.end_block(problems.encode(reason)))
     # If the delivery stopped within an event, this aborts the connection, so that the client discards the fragment.
     writer.abort_if_partial()
     _set_live(call, live=False)

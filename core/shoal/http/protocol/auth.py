@@ -21,7 +21,7 @@ _log = logging.getLogger(__name__)
 ACCESS: Final = "Shoal-Access"
 """The header of a forwarded request that says which streams the client may use."""
 WATCH_S: Final = 1.0
-"""How often a live response checks that its token was not revoked."""
+"""How often the tokens of the requests in progress are checked."""
 FRESH_S: Final = 0.25
 """How long the tokens are cached. A revoked token may be accepted for this long."""
 NEW_S: Final = 0.02
@@ -256,25 +256,20 @@ class Authenticator:
         """
         return self._source.tokens(), self._source.requires_token()
 
-    async def wait_revoked(self, access: Access) -> None:
-        """Wait until the access that `authorize_cached` granted is revoked."""
-        while await self.still_valid(access):  # noqa: ASYNC110 - the token file must be polled
-            await asyncio.sleep(WATCH_S)
+    def why_invalid(self, access: Access) -> ShoalError | None:
+        """Return an error if the cached tokens no longer give `access`, and otherwise None.
 
-    async def still_valid(self, access: Access) -> bool:
-        """Return whether `access` is still valid.
-
-        Always true for a request that another node forwarded, because that node checks the token for revocation.
+        A request that another node forwarded stays valid, because that node checks the token for revocation.
         """
         if access.forwarded:
-            return True
-        if self.stale:
-            await self.refresh()
+            return None
         if self._refusal is not None:
-            return False
+            return self._refusal
         if access.token is None:
-            return not self._requires_token
-        return any(token.id == access.token.id for token in self._tokens)
+            # The request may have a valid token, which nobody has looked at. A 401 would make its client give up.
+            return Unavailable("the node now requires a token: try again") if self._requires_token else None
+        is_known = any(token.id == access.token_id for token in self._tokens)
+        return None if is_known else Unauthorized("the token was revoked during the request")
 
 
 def _within(pattern: str, own: str) -> bool:

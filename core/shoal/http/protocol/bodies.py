@@ -24,6 +24,7 @@ from shoal.errors import BodyTooLarge, InvalidRequest, TooBusy, UnsupportedMedia
 from shoal.http.protocol import params
 from shoal.http.protocol.budget import FREE_BYTES, NoMemory, Share
 from shoal.http.protocol.connections import Connection
+from shoal.http.protocol.interruption import Interruptible
 from shoal.http.protocol.negotiation import body_type
 from shoal.http.protocol.problems import SlowBody
 from shoal.model.encoding.cbor import decode_cbor
@@ -76,7 +77,8 @@ class BodyReader:
         """Call `work` on the body `raw`, in a thread if the body is large."""
         if len(raw) <= LARGE_BYTES:
             return work(raw, *args, **kwargs)
-        return await self.off_loop(partial(work, raw, *args, **kwargs))
+        with Interruptible():
+            return await self.off_loop(partial(work, raw, *args, **kwargs))
 
     async def off_loop(self, work: Callable[[], T]) -> T:
         """Run `work` in a thread and return its result. Only one request body is processed at a time."""
@@ -97,7 +99,7 @@ class BodyReader:
         With `inflate`, the body may be compressed with gzip, and the limit applies before and after decompression.
         `needed_bytes` estimates the memory for a body that is neither JSON nor CBOR.
 
-        Raises BodyTooLarge, SlowBody, TooBusy, UnsupportedMediaType, InvalidRequest.
+        Raises BodyTooLarge, SlowBody, TooBusy, UnsupportedMediaType, InvalidRequest, Unauthorized.
         """
         encoding = request.headers.get("Content-Encoding", "identity").lower()
         limit = max_bytes or self._limit
@@ -105,20 +107,28 @@ class BodyReader:
             raise UnsupportedMediaType("send the body without Content-Encoding", pointer="Content-Encoding")
         if encoding not in {"", "identity", "gzip"}:
             raise UnsupportedMediaType("Content-Encoding must be gzip or absent", pointer="Content-Encoding")
-        raw = await self._as_sent(request, share, limit, _GZIP_RATIO if encoding == "gzip" else 1)
-        if encoding == "gzip":
-            raw = await self._inflated(raw, share, limit)
-        # Smaller bodies are not counted. `grow` waits for at least the needed memory, and `keep` returns any excess.
-        if len(raw) > FREE_BYTES:
-            needed = (
-                needed_bytes(raw)
-                if needed_bytes
-                else _needed_bytes(raw, request.content_type, self._max_events)
-            )
-            await share.grow(needed)
-            share.keep(needed)
-        else:
-            share.keep(0)
+        content = request.content
+        if encoding != "gzip" and content.is_eof() and content.total_bytes <= FREE_BYTES:
+            body = content.read_nowait()
+            if len(body) > limit:
+                raise _too_large(len(body), limit)
+            return body
+        # A request writes nothing before it has its body.
+        with Interruptible():
+            raw = await self._as_sent(request, share, limit, _GZIP_RATIO if encoding == "gzip" else 1)
+            if encoding == "gzip":
+                raw = await self._inflated(raw, share, limit)
+            # Smaller bodies are not counted. `grow` waits for the needed memory, and `keep` returns any excess.
+            if len(raw) > FREE_BYTES:
+                needed = (
+                    needed_bytes(raw)
+                    if needed_bytes
+                    else _needed_bytes(raw, request.content_type, self._max_events)
+                )
+                await share.grow(needed)
+                share.keep(needed)
+            else:
+                share.keep(0)
         return raw
 
     async def _inflated(self, raw: bytes, share: Share, limit: int) -> bytes:
@@ -137,11 +147,6 @@ class BodyReader:
     async def _as_sent(self, request: web.BaseRequest, share: Share, limit: int, ratio: int) -> bytes:
         """Receive the body without decompressing it. Memory is reserved for `ratio` times its size."""
         content = request.content
-        if content.is_eof() and content.total_bytes <= FREE_BYTES:
-            body = content.read_nowait()
-            if len(body) > limit:
-                raise _too_large(len(body), limit)
-            return body
         length = request.content_length
         if length is not None and length > limit:
             raise _too_large(length, limit)

@@ -19,6 +19,7 @@ from shoal.errors import InvalidRequest, ShoalError
 from shoal.http.protocol.auth import Access
 from shoal.http.protocol.budget import FREE_BYTES
 from shoal.http.protocol.context import Call
+from shoal.http.protocol.interruption import Interruptible
 from shoal.model.append_frames import ALL_ANSWERED, FRAME_BYTES
 from shoal.security.tokens import Role
 
@@ -44,8 +45,8 @@ class Channel(ABC):
         self._history = call.store.history
         self._news: asyncio.Future[None] = asyncio.Future()
         """Completes when there is something to respond, or when no more frames are read."""
-        self._used = False
-        """Whether a frame has arrived in the current period of `IDLE_S`."""
+        self._used = True
+        """Whether the channel was opened, or a frame has arrived, in the current period of `IDLE_S`."""
 
     @property
     @abstractmethod
@@ -65,13 +66,13 @@ class Channel(ABC):
         """Give up the calls that are left when the channel ends."""
 
     async def serve(self) -> web.WebSocketResponse:
-        """Serve until the client leaves, is idle or breaks a rule, or until the node shuts down."""
+        """Serve until the client leaves, is idle, breaks a rule or loses its token, or until the node shuts down."""
         # This adds shoal's usual response headers, which must be there before the handshake is sent.
         self._call.complete(self._socket)
         await self._socket.prepare(self._call.request)
         reading = asyncio.create_task(self._read())
         reading.add_done_callback(lambda _task: self._announce())
-        watching = asyncio.create_task(self._until_unneeded())
+        watching = asyncio.create_task(self._until_idle())
         watching.add_done_callback(lambda _task: reading.cancel())
         try:
             while self._owes_response or not reading.done():
@@ -102,15 +103,10 @@ class Channel(ABC):
             return False
         return self._store.history == self._history
 
-    async def _until_unneeded(self) -> None:
-        while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(IDLE_S):
-                    await self._context.closing.wait()
-                    return
-            if not self._used:
-                return
+    async def _until_idle(self) -> None:
+        while self._used:
             self._used = False
+            await asyncio.sleep(IDLE_S)
 
     async def _read(self) -> None:
         """Start the calls of each frame.
@@ -120,13 +116,11 @@ class Channel(ABC):
         """
         authenticator = self._context.authenticator
         authorization = self._call.request.headers.get(hdrs.AUTHORIZATION)
-        while (message := await self._socket.receive()).type is WSMsgType.BINARY:
-            if authenticator.stale:
-                await authenticator.refresh()
-            try:
+        with suppress(ShoalError, msgspec.MsgspecError, UnicodeDecodeError), Interruptible(is_long=True):
+            while (message := await self._socket.receive()).type is WSMsgType.BINARY:
+                if authenticator.stale:
+                    await authenticator.refresh()
                 access = authenticator.authorize_cached(self._role, authorization)
                 if not (self._is_current() and self._accept(message.data, access)):
                     return
-            except (ShoalError, msgspec.MsgspecError, UnicodeDecodeError):
-                return
-            self._used = True
+                self._used = True

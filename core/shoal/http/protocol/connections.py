@@ -173,7 +173,6 @@ class Connection(RequestLoop):
         "_head_since",
         "_head_timer",
         "_live",
-        "_lost",
         "_plain",
         "_responses",
         "_server",
@@ -192,8 +191,6 @@ class Connection(RequestLoop):
         self._head_since = 0.0
         self._head_bytes = 0
         self._head_timer: asyncio.TimerHandle | None = None
-        # A handler can learn of a disconnect in two ways: it awaits `_lost`, or its task is the `_cancellable_task`.
-        self._lost: asyncio.Future[None] | None = None
         # This timer runs while the send buffer is full, except in a live response. It aborts the connection if the
         # client has not kept reading within `stall_s`.
         self._stall_timer: asyncio.TimerHandle | None = None
@@ -302,8 +299,6 @@ class Connection(RequestLoop):
         for timer in (self._head_timer, self._stall_timer):
             if timer is not None:
                 timer.cancel()
-        if self._lost is not None and not self._lost.done():
-            self._lost.set_result(None)
         if self._writable is not None:
             self._writable.set()
         if self._cancellable_task is not None:
@@ -313,7 +308,7 @@ class Connection(RequestLoop):
     def cancel_if_lost(self) -> None:
         """Arrange for the calling task to be cancelled if the client disconnects before the response is sent.
 
-        Use this only for read-only requests. Raises ConnectionResetError if the client has already disconnected.
+        Use this only if the node writes nothing for the request. Raises ConnectionResetError if the client has left.
         """
         if self.transport is None:
             raise ConnectionResetError("the client disconnected before the response was sent")
@@ -361,12 +356,6 @@ class Connection(RequestLoop):
     def _continue_skipping(self) -> None:
         if self.transport is not None and not self.transport.is_closing():
             self.transport.resume_reading()
-
-    async def lost(self) -> None:
-        """Wait until the client disconnects. Only the handler of the current request may call this method."""
-        if self.transport is not None:
-            self._lost = self.loop.create_future()
-            await self._lost
 
     def pause_writing(self) -> None:
         super().pause_writing()

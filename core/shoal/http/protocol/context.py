@@ -17,12 +17,14 @@ from aiohttp import hdrs, web
 from shoal.base.findings import Finding
 from shoal.base.ids import EventIds
 from shoal.config import DEFAULT_STORE, Config
-from shoal.errors import InvalidRequest, ShoalError, Unavailable
+from shoal.errors import InvalidRequest, ShoalError, ShuttingDown, Unavailable
 from shoal.http.protocol import pacing, params
 from shoal.http.protocol.auth import Access, Authenticator
 from shoal.http.protocol.bodies import BodyReader, decode
 from shoal.http.protocol.browser_guard import BrowserGuard
 from shoal.http.protocol.budget import MemoryBudget, Share
+from shoal.http.protocol.connections import Connection
+from shoal.http.protocol.interruption import Interruptible, Watchdog
 from shoal.http.protocol.routing import Route
 from shoal.http.protocol.token_changes import TokenChanges
 from shoal.model.backup_rounds import Changes, Cursor, FolderFacts
@@ -241,6 +243,9 @@ class ServedCluster(Protocol):
     def why_unavailable(self) -> Unavailable | None:
         """Return an error that says why the node cannot serve requests and what to do, or None if the node is ready."""
 
+    def is_transferring(self) -> bool:
+        """Return whether a large message is on its way between this node and another member."""
+
     @property
     def lag_ms(self) -> int:
         """Return how long this node has been behind the leader, in milliseconds."""
@@ -323,6 +328,8 @@ class Context:
         self.exports = 0
         """How many exports are being sent."""
         self.closing = asyncio.Event()
+        self.watchdog = Watchdog(authenticator, self.closing, self._keeps_up)
+        self._probed_index = 0
         self.openapi: Callable[[], bytes] = bytes
         """Generates the OpenAPI document, on first use only, because that takes half a second on a small board."""
         self.requests: Counter[int] = Counter()
@@ -340,6 +347,19 @@ class Context:
         """What the leader finishes before it follows a request to transfer leadership. Each step takes only seconds."""
         self.diagnostics = Diagnostics()
         self.metrics = Metrics(handler_id=f"{HANDLER_ID}-{id(self)}")
+
+    async def _keeps_up(self) -> bool:
+        """Return whether the node can serve a read, or is at least receiving the entries that it lacks."""
+        before, self._probed_index = self._probed_index, self.node.info()["applied_index"]
+        if self._probed_index != before or self.cluster.is_transferring():
+            return True
+        try:
+            # All stores share one log. `leader` makes no round of heartbeats, and stores no barrier in JetStream.
+            if (store := next(iter(self.node.stores.values()), None)) is not None:
+                await store.read_barrier("leader")
+        except ShoalError:
+            return False
+        return True
 
     def event_ids(self, *, in_thread: bool) -> EventIds:
         """Return an event id generator. A worker thread gets its own, because `ids` is safe only on the event loop."""
@@ -446,8 +466,9 @@ class Call:
     async def require_history(self, in_header: str | None, in_query: str | None) -> None:
         """Raise OtherHistory if a history id that the client has given differs from the store's."""
         for history in (in_header, in_query):
-            if history is not None:
-                await self.store.require_history(history)
+            if history is not None and history != self.store.history:
+                with Interruptible():
+                    await self.store.require_history(history)
 
     async def wait_until_readable(self, query: params.ReadQuery) -> None:
         """Wait until the store on this node is as up to date as a read requires, and check the read's times.
@@ -455,11 +476,27 @@ class Call:
         Raises NoLeader, Timeout, InvalidRequest.
         """
         store = self.store
-        if query.wait_for is not None:
-            await store.wait_for(query.wait_for, query.wait_ms)
+        if query.wait_for is not None and query.wait_for > store.head:
+            with Interruptible(is_live=query.consistency != "local"):
+                await store.wait_for(query.wait_for, query.wait_ms)
         await store.read_barrier(query.consistency)
         if bounds := params.time_bounds(query):
             await self.check_bounds(bounds)
+
+    async def long_poll(self, waiting: Awaitable[T], default: T) -> T:
+        """Return the result of `waiting`, or `default` if the server shuts down first."""
+        try:
+            with Interruptible(is_long=True, is_live=True):
+                return await waiting
+        except ShuttingDown:
+            if not self.context.closing.is_set():
+                raise
+        return default
+
+    def cancel_if_lost(self) -> None:
+        """Cancel the request if its client disconnects. See `Connection.cancel_if_lost`."""
+        if isinstance(self.request.protocol, Connection):
+            self.request.protocol.cancel_if_lost()
 
     async def check_bounds(self, bounds: Mapping[str, Moment | None]) -> None:
         """Raise InvalidRequest for timestamps that appear to be in seconds or milliseconds instead of microseconds.

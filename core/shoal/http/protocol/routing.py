@@ -55,6 +55,8 @@ class Route(Generic[C]):
     - `of_store`: the route is served below `/v1` for the store `main`, and below `/v1/stores/{store}` for any store.
     - `all_streams`: the route requires a token for all streams.
     - `by_leader`: only the leader handles the request; other nodes forward it.
+    - `interruptible`: the handler may be cancelled at any time, because it writes nothing. By default, only a GET or
+      HEAD is. Other requests can be ended only until they have their body.
     - `explain_refusal`: may raise a clearer error when a leader, perhaps of an older release, responds 400 or 404.
     - `id_schemas`: for OpenAPI, the JSON Schema of each id in the path that the core's routes do not have.
     - `header_schemas`: likewise, the description and the JSON Schema of such headers.
@@ -76,6 +78,7 @@ class Route(Generic[C]):
     of_store: bool = True
     all_streams: bool = False
     by_leader: bool = False
+    interruptible: bool | None = None
     explain_refusal: Callable[[C, bytes], None] | None = None
     id_schemas: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     header_schemas: Mapping[str, tuple[str, Mapping[str, Any]]] = field(default_factory=dict)
@@ -85,6 +88,8 @@ class Route(Generic[C]):
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "names_store", self.of_store or self.path.startswith(STORE_PATH))
+        if self.interruptible is None:
+            object.__setattr__(self, "interruptible", self.method in {"GET", "HEAD"})
         media = next(
             (response.media for response in self.responses.values() if response.body is not None), ()
         )
@@ -104,6 +109,7 @@ class RouteOptions(TypedDict, total=False):
     of_store: bool
     all_streams: bool
     by_leader: bool
+    interruptible: bool
     explain_refusal: Callable[[Any, bytes], None]
     id_schemas: Mapping[str, Mapping[str, Any]]
 

@@ -109,6 +109,7 @@ class InfluxApi:
             state, status = ("pass", 200) if context.cluster.why_unavailable() is None else ("fail", 503)
             return _json({"name": "shoal", "status": state, "checks": [], "version": _VERSION}, status)
         access = await self._authorize(request, query)
+        context.watchdog.admit(access)
         preconditions.refuse_unsupported(request, ())
         # A client may create its database before it writes. That statement succeeds here, but creates nothing.
         if path == "/query":

@@ -12,8 +12,10 @@ from msgspec import Meta
 
 from shoal.errors import NoLeader, NoQuorum, ShuttingDown, Timeout, Unavailable
 from shoal.http.formats.ndjson import telling_of_damage
-from shoal.http.protocol import cancellation, negotiation
+from shoal.http.protocol import negotiation
 from shoal.http.protocol.context import BackupSource, Call
+from shoal.http.protocol.interruption import Interruptible
+from shoal.http.protocol.pacing import LargeResponse
 from shoal.http.protocol.params import NoQuery, ReadConsistency
 from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.model.backup_rounds import Cursor, FolderFacts
@@ -66,11 +68,8 @@ ROUTES: Final = RouteTable()
 )
 async def backup(call: Call, query: BackupQuery) -> web.StreamResponse:
     """Stream a backup file as it is created. The file ends with a digest, so that truncation is detected."""
-    # Sending stops if the client leaves or its token is revoked. The result is None if the node shuts down first.
-    response = await cancellation.run(call, _send(call, query), None)
-    if response is None:
-        raise ShuttingDown("the node is shutting down: request the backup again after it has restarted")
-    return response
+    with Interruptible(is_long=True):
+        return await _send(call, query)
 
 
 @ROUTES.add(
@@ -90,7 +89,7 @@ async def backup_changes(call: Call, query: ChangesQuery) -> web.StreamResponse:
     await _catch_up(call, query)
     folder = FolderFacts(query.last_index, query.made_us, query.members, query.is_unreported)
     body = msgspec.msgpack.encode(await call.context.node.jobs.backups.changes(query, folder))
-    return web.Response(body=body, content_type=negotiation.BINARY, headers={"Cache-Control": "no-store"})
+    return LargeResponse(body, {"Content-Type": negotiation.BINARY, "Cache-Control": "no-store"})
 
 
 @ROUTES.add(

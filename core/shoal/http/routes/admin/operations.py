@@ -225,6 +225,7 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
     "Check all stored data for damage",
     Response("The result, which says whether any data is damaged", Verification),
     all_streams=True,
+    interruptible=True,
 )
 async def verify(call: Call, query: NoQuery) -> web.StreamResponse:
     """Check all stored data against its checksums. Reads and appends continue meanwhile."""

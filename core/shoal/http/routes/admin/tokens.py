@@ -13,7 +13,7 @@ from msgspec import Meta
 from msgspec.structs import asdict, replace
 
 from shoal.errors import Forbidden, InvalidRequest, NotFound
-from shoal.http.protocol.auth import FRESH_S, NEW_S, Access
+from shoal.http.protocol.auth import FRESH_S, NEW_S
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Body, Response, RouteTable
@@ -140,7 +140,4 @@ async def _from_leader(call: Call) -> web.StreamResponse | None:
             level = context.node.feature_level.status().confirmed
             require_level(level, SHARED_SINCE, "changing a cluster's tokens over the network")
         return None
-    # Forwarding is cancelled when `call.access.token` is revoked, so an admin who revokes their own token would get no
-    # response. Keeping only the token's id prevents that. The leader checks that the id is still valid.
-    call.access = Access(token_id=call.access.token_id)
     return await context.leader_proxy.forward(call, await call.body())

@@ -169,6 +169,7 @@ def _check(selection: EventFilter, limits: Limits) -> None:
     Response("A page of events", responses.QueriedEvents),
     Body(SentQuery),
     problems=(BodyTooLarge,),
+    interruptible=True,
 )
 async def query_events(call: Call, query: QueryRead) -> web.StreamResponse:
     """Respond with the events that a query selects, in the order of positions."""

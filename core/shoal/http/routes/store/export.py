@@ -2,8 +2,7 @@
 
 # An export can be far larger than the memory, so it is read, encoded and sent page by page. All requests draw on one
 # memory budget, and `call.share` is the part that this request holds. `share.grow(n)` waits until it has n bytes, and
-# `share.keep(n)` sets it to n at once. `call.reads` grows that same share before each read of the database. The storage
-# finds `call.reads` through the current task, to which `charged_to` attaches it.
+# `share.keep(n)` sets it to n at once. `call.reads` grows that same share before each read of the database.
 
 from __future__ import annotations
 
@@ -16,8 +15,9 @@ from aiohttp import web
 
 from shoal.errors import BodyTooLarge, ShuttingDown, TooBusy, Unavailable
 from shoal.http.formats.ndjson import telling_of_damage
-from shoal.http.protocol import cancellation, negotiation
+from shoal.http.protocol import negotiation
 from shoal.http.protocol.context import Call
+from shoal.http.protocol.interruption import Interruptible
 from shoal.http.protocol.pacing import STREAMED_PAGE_BYTES, write_parts
 from shoal.http.protocol.params import Pattern, ReadQuery, Since, Text, Texts, Until
 from shoal.http.protocol.routing import Body, Response, RouteTable
@@ -26,7 +26,6 @@ from shoal.model import event_json
 from shoal.model.encoding.names import check_writable_stream_id
 from shoal.store.common.beginnings import MOST_STREAMS, FirstEvent, RemovedPage
 from shoal.store.common.checks import check_stream_texts
-from shoal.store.common.read_memory import charged_to
 from shoal.types import Event, EventFilter
 
 if TYPE_CHECKING:
@@ -112,6 +111,7 @@ ROUTES: Final = RouteTable()
     Response("The beginnings", StreamStarts),
     Body(FirstEvents),
     problems=(BodyTooLarge,),
+    interruptible=True,
 )
 async def beginnings(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Respond with what an export needs for the lines that mark shortened streams."""
@@ -169,13 +169,10 @@ async def export(call: Call, query: ExportQuery) -> web.StreamResponse:
         raise TooBusy(f"{EXPORTS_AT_ONCE} exports are running: try again when one has finished")
     context.exports += 1
     try:
-        # This runs `_send` in a task of its own. The last argument is the result if the node shuts down first.
-        response = await cancellation.run(call, _send(call, query), None)
+        with Interruptible(is_long=True):
+            return await _send(call, query)
     finally:
         context.exports -= 1
-    if response is None:
-        raise ShuttingDown("the node is shutting down: request the export again after it has restarted")
-    return response
 
 
 async def _send(call: Call, query: ExportQuery) -> web.StreamResponse:
@@ -196,8 +193,7 @@ async def _send(call: Call, query: ExportQuery) -> web.StreamResponse:
     accepted = next(suffix for suffix, media in _MEDIA.items() if media == call.media)
     suffix = query.format or accepted
     name = f"{call.store.name}.{suffix}"
-    with charged_to(call.reads):
-        writer = Writer(await source.start(), compression_of(name))
+    writer = Writer(await source.start(), compression_of(name))
     first = await asyncio.to_thread(
         writer.encode, ()
     )  # a missing compression library raises here, before the HTTP status is sent
@@ -209,15 +205,14 @@ async def _send(call: Call, query: ExportQuery) -> web.StreamResponse:
         return response
     await response.prepare(call.request)
     await response.write(first)
-    with charged_to(call.reads):
-        # The status is already sent. If a read meets damage, or a removal overtakes the export, the client gets the
-        # error as a last line, compressed like the rest of the file, and the connection is then broken.
-        async with telling_of_damage(response, writer.compressed):
-            try:
-                await _send_pages(call, response, source, writer)
-            except Unavailable as error:
-                await response.write(writer.failure(error.detail))
-                raise
+    # The status is already sent. If a read meets damage, or a removal overtakes the export, the client gets the
+    # error as a last line, compressed like the rest of the file, and the connection is then broken.
+    async with telling_of_damage(response, writer.compressed):
+        try:
+            await _send_pages(call, response, source, writer)
+        except Unavailable as error:
+            await response.write(writer.failure(error.detail))
+            raise
     await write_parts(
         call.request,
         response,

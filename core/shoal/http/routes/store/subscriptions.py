@@ -5,6 +5,7 @@ A token that is limited to some streams may use only subscriptions of the type `
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from typing import Any, Final
@@ -27,7 +28,7 @@ from shoal.errors import (
 )
 from shoal.http.formats import sse
 from shoal.http.formats import subscription_bodies as bodies
-from shoal.http.protocol import cancellation, negotiation
+from shoal.http.protocol import negotiation
 from shoal.http.protocol.auth import Access
 from shoal.http.protocol.budget import FREE_BYTES
 from shoal.http.protocol.context import Call
@@ -169,6 +170,7 @@ def _number(call: Call, header: str) -> int | None:
     problems=(NotFound, AlreadyExists),
     headers=(PULL_ID, ACTIVE_CONSUMER),
     by_leader=True,
+    interruptible=True,
 )
 async def pull(call: Call, query: NoQuery) -> web.StreamResponse:
     """Lease events to a consumer. Stops waiting for events when the client disconnects."""
@@ -178,7 +180,7 @@ async def pull(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def _lease(call: Call, sent: bodies.SentPull) -> list[Delivered]:
-    """Lease events, or return an empty list if the server shuts down first. Raises the errors of `cancellation.run`."""
+    """Lease events, or return an empty list if the server shuts down first."""
     count = call.page_limit(sent.count)
     # A client sends the same key when it repeats a pull, so that the node can tell the repeat from a new pull.
     key = call.header(PULL_ID) or ""
@@ -197,7 +199,7 @@ async def _lease(call: Call, sent: bodies.SentPull) -> list[Delivered]:
             call.reads.hold(2 * size)
         return events
 
-    return await cancellation.run(call, pulled(), []) if sent.wait_ms else await pulled()
+    return await call.long_poll(pulled(), []) if sent.wait_ms else await pulled()
 
 
 def _former(call: Call) -> str:
@@ -230,7 +232,7 @@ async def _respond_with_leases(call: Call, events: list[Delivered]) -> web.Strea
         # A large response is sent in parts. Doing that here lets a failure on the way release the leases.
         if isinstance(response, LargeResponse):
             await call.send(response)
-    except (ConnectionError, TooBusy):
+    except (ConnectionError, TooBusy, asyncio.CancelledError):
         with suppress(ShoalError):  # If releasing fails, the events are redelivered when the leases expire.
             await call.store.subscriptions.release_leases(call.subscription, leases)
         raise
@@ -338,6 +340,7 @@ async def extend(call: Call, query: NoQuery) -> web.StreamResponse:
     Body(bodies.SentKeepAlive, max_bytes=FREE_BYTES),
     headers=(PULL_ID, ACTIVE_CONSUMER),
     by_leader=True,
+    interruptible=True,
 )
 async def keep_alive(call: Call, query: NoQuery) -> web.StreamResponse:
     """Hold the request open to show that a consumer is alive.
@@ -355,7 +358,7 @@ async def keep_alive(call: Call, query: NoQuery) -> web.StreamResponse:
     attending = subscriptions.keep_alive(
         call.subscription, sent.consumer, sent.wait_ms, _former(call), proves_exit, call.header(PULL_ID) or ""
     )
-    return call.respond(Attended(await cancellation.run(call, attending, None)))
+    return call.respond(Attended(await call.long_poll(attending, None)))
 
 
 @ROUTES.add(
@@ -466,6 +469,7 @@ async def stats(call: Call, query: ReadQuery) -> web.StreamResponse:
     Body(bodies.SentWait, max_bytes=FREE_BYTES),
     problems=(NotFound, EventParked),
     by_leader=True,
+    interruptible=True,
 )
 async def wait(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond as soon as the events are processed, or after `wait_ms`."""
@@ -475,7 +479,7 @@ async def wait(call: Call, query: NoQuery) -> web.StreamResponse:
     waiting = call.store.subscriptions.processed(
         call.subscription, sent.position, sent.wait_ms, _check_of(call), stream_id=sent.stream_id
     )
-    return call.respond(await cancellation.run(call, waiting, Processed(processed=False)))
+    return call.respond(await call.long_poll(waiting, Processed(processed=False)))
 
 
 async def own_names(call: Call) -> set[str]:
