@@ -283,12 +283,13 @@ class LocalRetention(Retention):
         return with_roll_up(policy, kept_ms if roll_up_ms is None else roll_up_ms)
 
     async def get(self, name: str) -> RetentionPlan:
+        await self._context.read_barrier(None)
         return (await self.explain(name))[0]
 
     async def explain(self, name: str) -> tuple[RetentionPlan, builtins.list[Finding]]:
-        """Like `get`, and also return the plan's notes as findings."""
+        """Like `get` with the consistency `local`, and also return the plan's notes as findings."""
         check_subscription_name(name, self._context.limits)
-        planned = await self._plan(policy_named(await self.list(), name), self._context.steady_us(), PREVIEW)
+        planned = await self._plan(policy_named(self.applied(), name), self._context.steady_us(), PREVIEW)
         self._tried[name] = planned.tried
         findings = self._note(planned)
         return replace(planned.plan, notes=[*map(str, findings)]), findings
@@ -317,14 +318,15 @@ class LocalRetention(Retention):
 
     def findings(self) -> builtins.list[Finding]:
         """Return what the latest plans have found, without reading anything. The node reports the archives."""
-        found = (each for policy in self._policies() for each in self._noted.get(policy.name, ()))
+        found = (each for policy in self.applied() for each in self._noted.get(policy.name, ()))
         return [*{(each.kind, each.subject): each for each in found if each.kind != "archive"}.values()]
 
     async def list(self) -> builtins.list[RetentionPolicy]:
         await self._context.read_barrier(None)
-        return self._policies()
+        return self.applied()
 
-    def _policies(self) -> builtins.list[RetentionPolicy]:
+    def applied(self) -> builtins.list[RetentionPolicy]:
+        """Return the policies that this node has applied, without asking the leader."""
         state = self._context.memory.state
         return [with_roll_up(each, state.roll_up_ms.get(each.name)) for each in state.policies]
 
@@ -544,7 +546,7 @@ class LocalRetention(Retention):
         await self.enforce()
         if (began_s := self._loop.time()) < self._review_at_s:
             return
-        policies = self._policies()
+        policies = self.applied()
         self._noted = {each.name: self._noted.get(each.name, []) for each in policies}
         self._tried = {each.name: self._tried[each.name] for each in policies if each.name in self._tried}
         has_trials = began_s >= self._trials_at_s

@@ -6,53 +6,44 @@ A read must wait once for the node to catch up (the read barrier), and then use 
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import aiohttp
 import pytest
+import pytest_asyncio
 
 from shoal.errors import NoLeader
 from shoal.http.protocol.connections import Connections
-from shoal.http.protocol.params import ReadQuery
+from shoal.http.protocol.routing import Route
 from shoal.http.service import Service
 from shoal.security.tokens import TokenFile
 from shoal.server.features import FEATURES
+from shoal.store.pipeline.context import StoreContext
 from shoal.testing.clock import FakeClock
 from tests.support.fakes.memory_node import MemoryNode
-from tests.support.fixtures.http_node import HttpNode, configured, running_node
+from tests.support.fixtures.cluster import in_process_cluster
+from tests.support.fixtures.http_node import HttpNode, Reply, configured, running_node
 from tests.support.routes import ROUTES
+from tests.support.waiting import eventually
 
-READS = sorted(
-    {
-        (route.method, route.path)
-        for route in ROUTES
-        if issubclass(route.query, ReadQuery)
-        and not {"subscriptions", "subscription-stats", "retention"} & {*route.path.split("/")}
-        and route.path
-        not in {
-            "/dashboard",
-            "/counts",
-            "/export/beginnings",
-            "/export/omissions",
-            "/export/removed",
-            "/latest",
-            "/overrides",
-            "/series",
-            "/related",
-        }  # the in-memory test store cannot serve these routes; test_series_and_related.py covers them
-        and not route.path.startswith(("/events/{event_id}/", "/correlations/"))  # these need SQLite too
-    }
-)
-"""The read routes to test with each `consistency` value.
-
-Subscriptions and retention policies offer no choice of consistency, so their routes are left out. So are the routes
-that need SQLite.
-"""
-BODIES = {"/query": {"items": [{"types": ["t"]}]}}
-QUERIES = {"/streams/{stream_id}/version_at": "&at=2200-01-01T00:00:00Z"}
+READS = [route for route in ROUTES if "consistency" in route.query.__struct_fields__]
+"""Every route that takes `consistency`. A new one fails until `ask` can send a request that succeeds."""
+IDS = {"stream_id": "s", "version": "0", "event_id": "e", "id": "c", "name": "n"}
+BODIES = {
+    "/query": {"items": [{"types": ["t"]}]},
+    "/export/beginnings": {"streams": [{"stream_id": "s", "version": 0, "through": 1}]},
+}
+QUERIES = {
+    "/streams/{stream_id}/version_at": "&at=2200-01-01T00:00:00Z",
+    "/series": "&stream=s&field=v",
+    "/related": "&correlation_id=c",
+    "/overrides": "&stream=s",
+}
 UNRECORDED = {"append_proposed", "save_encoded", "tail"}
 
 
@@ -86,19 +77,13 @@ async def recorded_node(data_dir: Path) -> AsyncIterator[Recorded]:
     node = MemoryNode(FakeClock())
     store: Any = node.store("main")
     seen: list[tuple[str, str | None]] = []
-    barrier, aggregate = store.read_barrier, store.aggregate
+    barrier = store.read_barrier
 
     async def read_barrier(consistency: str | None) -> None:
         seen.append(("barrier", consistency))
         await barrier(consistency)
 
-    async def fold(*args: Any, **given: Any) -> Any:
-        result = await aggregate(*args, **given)
-        # Drop the reads that `aggregate` made internally.
-        seen[1:] = [("aggregate", given.get("consistency"))]
-        return result
-
-    store.read_barrier, store.aggregate = read_barrier, fold
+    store.read_barrier = read_barrier
     store.streams, store.snapshots = Recorder(store.streams, seen), Recorder(store.snapshots, seen)
     service = Service(node, configured(data_dir), TokenFile(data_dir), now_ms=lambda: 0, features=FEATURES)
     connections = Connections(service.handle, limit=9, header_timeout_s=9)
@@ -119,24 +104,91 @@ async def read(node: HttpNode, method: str, path: str, query: str, **settings: A
     return await node.call(method, f"/v1{path.format(**ids)}?{query}", BODIES.get(path), **settings)
 
 
-@pytest.mark.parametrize(("method", "path"), READS)
-@pytest.mark.parametrize("consistency", ["local", "leader", "linearizable"])
-async def test_every_read_starts_with_exactly_one_barrier(
-    tmp_path: Path, method: str, path: str, consistency: str
+async def ask(node: HttpNode, route: Route[Any], consistency: str | None) -> Reply:
+    query = ("" if consistency is None else f"consistency={consistency}") + QUERIES.get(route.path, "")
+    return await node.call(route.method, f"{route.paths()[0].format(**IDS)}?{query}", BODIES.get(route.path))
+
+
+async def fill(node: HttpNode) -> None:
+    """Store something for each of `READS`."""
+    cause = {"event_type": "t", "data": {"v": 1}, "event_id": "d"}
+    event = cause | {"event_id": "e", "metadata": {"correlation_id": "c", "causation_id": "d"}}
+    for method, path, body in (
+        ("POST", "/v1/streams/s", [cause, event]),
+        ("PUT", "/v1/streams/s/snapshots/0", {"data": {}}),
+        ("PUT", "/v1/subscriptions/n", {"type": "all"}),
+        ("PUT", "/v1/retention/n", {"pattern": "s", "max_count": 9}),
+    ):
+        reply = await node.call(method, path, body)
+        assert reply.status < 300, reply.body
+
+
+def named(route: Route[Any]) -> str:
+    return f"{route.method} {route.path}"
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def real(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[tuple[HttpNode, list[str]]]:
+    """A real node, and the consistencies other than `local` that requests have asked of its store."""
+    asked: list[str] = []
+    in_request = ContextVar("in_request", default=False)
+    handle, needs_no_barrier = Service.handle, StoreContext._needs_no_barrier
+
+    async def marking(*args: Any, **named: Any) -> Any:
+        in_request.set(True)
+        return await handle(*args, **named)
+
+    def noting(context: StoreContext, consistency: Any) -> bool:
+        if in_request.get() and consistency != "local":
+            asked.append(consistency or "linearizable")
+        return needs_no_barrier(context, consistency)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Service, "handle", marking)
+        patch.setattr(StoreContext, "_needs_no_barrier", noting)
+        async with running_node(tmp_path_factory.mktemp("real")) as node:
+            await fill(node)
+            yield node, asked
+
+
+@pytest.mark.asyncio(loop_scope="module")
+@pytest.mark.parametrize("route", READS, ids=named)
+async def test_every_read_waits_once_and_only_for_its_consistency(real: Any, route: Route[Any]) -> None:
+    node, asked = real
+    for consistency in ("local", "leader", "linearizable", None):
+        asked.clear()
+        reply = await ask(node, route, consistency)
+        assert reply.status == 200, reply.body
+        assert asked == ([] if consistency == "local" else [consistency or "linearizable"])
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_no_other_route_ignores_a_consistency(real: Any) -> None:
+    ids = defaultdict(lambda: "main")
+    for route in ROUTES:
+        if route.method == "GET" and route not in READS:
+            reply = await real[0].call("GET", f"{route.paths()[0].format_map(ids)}?consistency=local")
+            assert (reply.code, reply.json["pointer"]) == ("invalid-request", "consistency"), route.path
+
+
+@pytest.mark.slow
+async def test_without_a_leader_every_read_fails_unless_it_is_local(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with recorded_node(tmp_path) as recorded:
-        reply = await read(recorded.http, method, path, f"consistency={consistency}")
-        assert reply.status == 200
-        first, *others = recorded.seen
-        assert first == ("barrier", consistency)
-        assert others
-        assert {asked for name, asked in others if name != "sizes"} == {"local"}  # sizes are always local
-
-
-async def test_reads_are_linearizable_by_default(tmp_path: Path) -> None:
-    async with recorded_node(tmp_path) as recorded:
-        await read(recorded.http, "GET", "/streams/{stream_id}", "limit=1")
-        assert recorded.seen[0] == ("barrier", "linearizable")
+    monkeypatch.setattr("shoal.node.leadership.PATIENCE_MS", 0)
+    async with in_process_cluster(tmp_path, monkeypatch) as cluster:
+        await cluster.grow(2)
+        follower = cluster.up["n2"]
+        await fill(follower.http)
+        assert (await follower.http.call("GET", "/v1/events")).status == 200
+        await cluster.stop("n1")
+        await eventually(lambda: follower.node.node.leadership.leader is None)
+        for route in READS:
+            replies = [await ask(follower.http, route, each) for each in ("local", "leader", "linearizable")]
+            # Only the leader has what a route with `by_leader` shows.
+            expected = [503 if route.by_leader else 200, 503, 503]
+            assert [reply.status for reply in replies] == expected, named(route)
+            assert "Retry-After" in replies[-1].headers
 
 
 async def test_an_ndjson_read_starts_with_the_barrier(tmp_path: Path) -> None:
@@ -146,21 +198,6 @@ async def test_an_ndjson_read_starts_with_the_barrier(tmp_path: Path) -> None:
         reply = await read(recorded.http, "GET", path, "consistency=linearizable", headers=headers)
         assert reply.body.count(b"\n") == 2
         assert recorded.seen == [("barrier", "linearizable"), ("read_page", "local")]
-
-
-@pytest.mark.parametrize(("method", "path"), READS)
-async def test_every_read_fails_if_the_barrier_fails(tmp_path: Path, method: str, path: str) -> None:
-    async with recorded_node(tmp_path) as recorded:
-
-        async def nobody_leads(_consistency: str | None) -> None:
-            raise NoLeader("nobody leads", leader=None)
-
-        recorded.store.read_barrier = nobody_leads
-        reply = await read(recorded.http, method, path, "consistency=leader")
-        assert reply.status == 503
-        assert method == "HEAD" or reply.code == "no-leader"
-        assert "Retry-After" in reply.headers
-        assert recorded.seen == []
 
 
 async def test_a_position_is_waited_for_before_the_leader_is_asked(tmp_path: Path) -> None:

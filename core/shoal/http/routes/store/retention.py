@@ -103,6 +103,7 @@ async def put(call: Call, query: NoQuery) -> web.StreamResponse:
     _PLAN,
     Body(SentPolicy),
     by_leader=True,
+    interruptible=True,
 )
 async def preview(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond like PUT, but change nothing. The amounts include expired events even if `age_counts` is false."""
@@ -144,7 +145,7 @@ async def findings(call: Call, query: NoQuery) -> web.StreamResponse:
 @ROUTES.add("GET", "/retention", "admin", "List retention policies", Response("The policies", PolicyList))
 async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Respond with all policies."""
-    policies = await call.store.retention.list()
+    policies = call.store.retention.applied()
     # Older clients refuse a policy that has an `archive` or `roll_up_ms` field, so these go in separate maps.
     archives = {each.name: each.archive for each in policies if each.archive is not None}
     roll_ups = {each.name: each.roll_up_ms for each in policies if each.roll_up_ms is not None}
