@@ -13,6 +13,7 @@ from contextlib import ExitStack
 import pytest
 
 from shoal.client import RetryPolicy
+from shoal.client.calls import Slots
 from shoal.client.transport import MAX_CONCURRENT_CALLS
 from shoal.errors import OutcomeUnknown, Timeout, Unreachable
 from shoal.types import ANY_VERSION, EventFilter, NewEvent, StreamWrite
@@ -130,3 +131,20 @@ async def test_idle_tails_share_one_liveness_probe_per_node(clients):
         for tail in tails:
             tail.cancel()
         await asyncio.gather(*tails, return_exceptions=True)
+
+
+@pytest.mark.parametrize("is_its_turn", [False, True])
+async def test_a_call_that_is_cancelled_while_it_waits_takes_no_slot_along(clients, is_its_turn):
+    transport = clients.connect("http://127.0.0.1:1")._transport
+    slots = Slots(1, transport.options)
+    assert slots.take()
+    first, second = (
+        asyncio.create_task(slots.wait(clients.clock.monotonic_ms(), transport.traffic)) for _ in range(2)
+    )
+    await asyncio.sleep(0)
+    for step in (slots.release, first.cancel)[:: 1 if is_its_turn else -1]:
+        step()
+    await second
+    assert (first.cancelled(), slots.take()) == (True, False)
+    slots.release()
+    assert (slots.take(), slots.take()) == (True, False)
