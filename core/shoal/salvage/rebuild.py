@@ -59,7 +59,6 @@ class Rebuilder:
 
     def __init__(self, evidence: Evidence, names: Names, store: StoreDb, commit: Callable[[], None]) -> None:
         self._evidence = evidence
-        self._names = names
         self._type_name = lru_cache(maxsize=20_000)(partial(names.name_of, "type"))
         self._store = store
         self._connection = store.db.connection

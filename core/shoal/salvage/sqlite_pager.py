@@ -33,7 +33,6 @@ class Pager:
         # This caches the number and the content of the pointer-map page that was read last.
         self._map: tuple[int, bytes] = (0, b"")
         self.pages_read = 0
-        self.read_errors = 0
         # `wal.offsets` maps the number of a page to the place of its current version in the log.
         source, offset = (log, wal.offsets[1]) if 1 in wal.offsets else (file, 0)
         self._header = read_around_errors(source, offset, FILE_HEADER_BYTES)[0].ljust(
@@ -64,7 +63,6 @@ class Pager:
         offset = self._wal.offsets.get(number)
         source, at = (self._file, (number - 1) * self.page_bytes) if offset is None else (self._log, offset)
         data, errors = read_around_errors(source, at, self.page_bytes)
-        self.read_errors += len(errors)
         # A page of nothing but zeros is real only if it was read without an error.
         return (
             data.ljust(self.page_bytes, b"\0") if data.count(0) < len(data) or (data and not errors) else None
