@@ -35,9 +35,9 @@ Returning a free page to the file system costs a write, because SQLite must move
 """
 
 
-def require_safe_sqlite(version: str = "") -> None:
+def require_safe_sqlite() -> None:
     """Raise StorageError if the SQLite library predates 3.51.3, whose WAL-reset fix prevents lost commits."""
-    version = version or apsw.sqlite_lib_version()
+    version = apsw.sqlite_lib_version()
     if tuple(int(part) for part in version.split(".")[:3]) < _SAFE_FROM:
         raise StorageError(f"SQLite {version} can lose committed data; install apsw 3.51.3 or later")
 
