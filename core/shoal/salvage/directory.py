@@ -18,11 +18,8 @@ from shoal.config import Config
 from shoal.errors import ConfigError, StorageError
 from shoal.model.machine.commands import (
     ChangeTokens,
-    CodecError,
     CreateStore,
     DropStore,
-    Proposal,
-    decode,
 )
 from shoal.model.machine.feature_levels import require_supported
 from shoal.model.machine.shared_tokens import change, decode_shared
@@ -34,8 +31,8 @@ from shoal.salvage.sources import Opener, read_around_errors
 from shoal.salvage.sqlite_pages import Found, open_database
 from shoal.storage.disk.files import RealFiles
 from shoal.storage.disk.generation import CURRENT, DataLayout, layout_of, require_restored
-from shoal.storage.engine.engine import CATALOG, STORES_DIGEST, store_file
-from shoal.storage.journal.segment import HEADER_BYTES, Identity, Record, SegmentError, decode_head
+from shoal.storage.engine.engine import CATALOG, STORES_DIGEST, proposal_of, store_file
+from shoal.storage.journal.segment import HEADER_BYTES, Identity, SegmentError, decode_head
 from shoal.storage.journal.segment_files import SUFFIX
 from shoal.storage.recovery import DIVERGED
 from shoal.storage.tables.hash_chain import row_digest
@@ -66,16 +63,6 @@ def read_small(path: Path, opener: Opener) -> bytes:
     """Return the content of a small file, with zeros in place of what cannot be read."""
     with opener(path) as source:
         return read_around_errors(source, 0, _SMALL_FILE_BYTES)[0]
-
-
-def proposal_of(record: Record) -> Proposal:
-    """Decode an entry. Raises StorageError if a later release wrote it."""
-    try:
-        return decode(record.payload)
-    except CodecError as error:
-        raise StorageError(
-            f"entry {record.index} of the journal: {error}. Install the release that wrote this entry"
-        ) from error
 
 
 class DamagedDirectory:

@@ -27,9 +27,10 @@ from shoal.model.machine.commands import (
 )
 from shoal.model.machine.stored_ids import encode_tags
 from shoal.raft.log import Kind
-from shoal.salvage.directory import DamagedDirectory, DamagedStore, proposal_of
+from shoal.salvage.directory import DamagedDirectory, DamagedStore
 from shoal.salvage.evidence import Evidence, FoundIn
 from shoal.salvage.names import Names
+from shoal.storage.engine.engine import proposal_of
 
 _WAITING: Final = 200_000
 """The longest run of events without a known position that is remembered."""

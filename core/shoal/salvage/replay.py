@@ -77,12 +77,13 @@ from shoal.model.machine.roll_ups import change_of, roll_up_ms_of
 from shoal.model.machine.stored_ids import StoredId
 from shoal.model.rows import POSITION, STREAM_ID, VERSION
 from shoal.raft.log import Kind
-from shoal.salvage.directory import DamagedDirectory, DamagedStore, proposal_of
+from shoal.salvage.directory import DamagedDirectory, DamagedStore
 from shoal.salvage.evidence import Evidence
 from shoal.salvage.logged import commands_of
 from shoal.salvage.losses import Losses, listed
 from shoal.salvage.proofs import Displacement, fixes_versions, proven_ends
 from shoal.storage.disk.files import Files
+from shoal.storage.engine.engine import proposal_of
 from shoal.storage.engine.sql_view import SqlView
 from shoal.storage.engine.store_db import StoreDb
 from shoal.storage.queries.placeholders import note_new_placeholders

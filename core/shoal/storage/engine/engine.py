@@ -277,12 +277,7 @@ class Engine:
         return count
 
     def _decode(self, record: Record) -> Proposal:
-        try:
-            proposal = decode(record.payload)
-        except CodecError as error:
-            raise StorageError(
-                f"entry {record.index} of the journal: {error}. Install the release that wrote this entry"
-            ) from error
+        proposal = proposal_of(record)
         # An older release may have logged a payload that is too large for SQLite. It goes into a file of its own.
         if len(record.payload) > ROW_BYTES:
             aside = self.directory.parent / "oversized"
@@ -637,6 +632,16 @@ class Engine:
             for store in self.stores.values():
                 store.close()
             self.catalog.close()
+
+
+def proposal_of(record: Record) -> Proposal:
+    """Decode an entry. Raises StorageError if a later release wrote it."""
+    try:
+        return decode(record.payload)
+    except CodecError as error:
+        raise StorageError(
+            f"entry {record.index} of the journal: {error}. Install the release that wrote this entry"
+        ) from error
 
 
 def remove_database(files: Files, path: Path) -> None:
