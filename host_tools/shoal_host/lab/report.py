@@ -19,6 +19,7 @@ from typing import Any, Final
 
 import msgspec
 
+from shoal.base.text import counted
 from shoal.testing.history import History, Operation
 from shoal.testing.history_checks import check
 from shoal_host.lab.recorder import (
@@ -240,10 +241,10 @@ def _outcome(operation: Operation) -> str:
 def verdict(report: Report) -> list[str]:
     """Return the sentences with which the report begins: the result, what was checked, and the longest outage."""
     count = len(report.violations)
-    result = f"Failed: {_counted(count, 'violation')}" if count else "Passed: no violations"
+    result = f"Failed: {counted(count, 'violation')}" if count else "Passed: no violations"
     warnings = sum(map(_stopped_badly, report.program_ends)) + sum(map(_has_leftovers, report.subscriptions))
-    advice = f" See the {_counted(warnings, 'warning')} about your programs." if warnings else ""
-    faults = _counted(sum(row.times for row in report.faults if row.fault != NONE), "fault")
+    advice = f" See the {counted(warnings, 'warning')} about your programs." if warnings else ""
+    faults = counted(sum(row.times for row in report.faults if row.fault != NONE), "fault")
     checked = [
         f"whether {report.acked:,} acknowledged appends are stored exactly once, and all nodes agree",
         "whether reads are consistent, and a subscription delivers every event",
@@ -257,7 +258,7 @@ def verdict(report: Report) -> list[str]:
     checked += [f"whether `{command}` avoids ending with an error" for command in report.programs]
     during = f", during {report.longest_outage_at}" if report.longest_outage_at else ""
     return [
-        f"{result} in {report.ran_ms / 1_000:.0f} s, with {faults} on {_counted(report.nodes, 'node')}.{advice}",
+        f"{result} in {report.ran_ms / 1_000:.0f} s, with {faults} on {counted(report.nodes, 'node')}.{advice}",
         *(
             ["The lab checked:", *(f"- {each}" for each in checked)]
             if report.is_complete
@@ -301,10 +302,6 @@ def _subscription_line(each: SubscriptionRecord) -> str:
         f"{mark}The subscription {each.name!r} of the store {each.store} has {each.parked:,} parked and "
         f"{each.unprocessed:,} unprocessed events.{why}"
     )
-
-
-def _counted(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def describe_replacements(report: Report) -> str:

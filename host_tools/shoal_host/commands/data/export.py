@@ -16,6 +16,7 @@ from click.core import ParameterSource
 
 from shoal.base.extras import install_command
 from shoal.base.portable.machine import require_posix
+from shoal.base.text import counted
 from shoal.store.transfer.export_file import SUFFIXES, Beginning, Compression, DeletedStreams, Header, Writer
 from shoal.store.transfer.exporting import Export
 from shoal.types import MAX_VERSION, Event, EventFilter
@@ -270,7 +271,7 @@ def _left_out(job: Export) -> list[str]:
         "the export leaves out the roll-ups of {}: `shoal backup` keeps them": job.roll_ups_left_out,
         "the first events of {} were removed by retention or scavenging": job.beginnings_removed,
     }
-    return [text.format("1 stream" if n == 1 else f"{n:,} streams") for text, n in counts.items() if n]
+    return [text.format(counted(n, "stream")) for text, n in counts.items() if n]
 
 
 async def _start(job: Export) -> Header:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from shoal.base.text import counted
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import Forbidden, NotFound, ShoalError, StreamNotFound, StreamTombstoned
 from shoal.model.machine.retention_policies import archives_of
@@ -105,9 +106,8 @@ async def _prepare_question(store: Store, stream_id: str, *, hard: bool) -> str 
         return f"Delete {name} permanently?" if hard else None
     warn(await _archive_warnings(store, stream_id))
     count = page.version + 1 - page.events[0].version if page.events else 0
-    events = "Its 1 event" if count == 1 else f"Its {count:,} events"
     also = await _and_roll_ups(store, stream_id)
-    return f"Delete {name}{also}{how}? {events} cannot be brought back without a backup."
+    return f"Delete {name}{also}{how}? Its {counted(count, 'event')} cannot be brought back without a backup."
 
 
 async def _archive_warnings(store: Store, stream_id: str) -> list[str]:
