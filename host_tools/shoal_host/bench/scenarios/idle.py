@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import shoal
+from shoal.base.futures import cancel_and_wait
 from shoal.store.local import LocalStore
 from shoal.types import SubscriptionType
 from shoal_host.bench.harness.bench import Bench
@@ -187,6 +188,4 @@ async def _end(pulls: list[asyncio.Task[Any]]) -> None:
     """Cancel the tasks that wait for subscription events. Raises RuntimeError if one has already finished."""
     if any(pull.done() for pull in pulls):
         raise RuntimeError("the pull of an idle subscription returned early")
-    for pull in pulls:
-        pull.cancel()
-    await asyncio.gather(*pulls, return_exceptions=True)
+    await cancel_and_wait(*pulls)

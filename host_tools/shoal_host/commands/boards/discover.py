@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from shoal.base.futures import cancel_and_wait
 from shoal.errors import ConfigError
 from shoal_host.arguments.options import examples, json_option
 from shoal_host.terminal.output import note, print_json, print_table
@@ -113,8 +114,7 @@ async def listen(config: Config, secret: bytes, duration_s: float) -> tuple[list
         named = {address for peer in peers for address in peer.addresses}
         return peers, [address for address in discovery.addresses() if address not in named]
     finally:
-        listening.cancel()
-        await asyncio.gather(listening, return_exceptions=True)
+        await cancel_and_wait(listening)
 
 
 def _clusters(peers: Sequence[Peer]) -> list[dict[str, Any]]:

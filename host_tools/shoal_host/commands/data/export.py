@@ -15,6 +15,7 @@ import click
 from click.core import ParameterSource
 
 from shoal.base.extras import install_command
+from shoal.base.futures import cancel_and_wait
 from shoal.base.portable.machine import require_posix
 from shoal.base.text import counted
 from shoal.store.transfer.export_file import SUFFIXES, Beginning, Compression, DeletedStreams, Header, Writer
@@ -292,7 +293,6 @@ async def _read(job: Export, take: Callable[[list[Event | Beginning]], object]) 
                     await asyncio.to_thread(take, items)
                     items = await following
                 finally:
-                    following.cancel()
-                    await asyncio.gather(following, return_exceptions=True)
+                    await cancel_and_wait(following)
                 work.advance(job.position - work.done)
     return events

@@ -14,6 +14,7 @@ from typing import Final, Literal, NamedTuple
 import aiohttp
 import msgspec
 
+from shoal.base.futures import cancel_and_wait
 from shoal.cluster.cluster_node import ClusterNode
 from shoal.config import load
 from shoal.errors import ShoalError
@@ -193,8 +194,7 @@ async def embedded_member(places: list[Place]) -> AsyncIterator[tuple[ClusterNod
                     await asyncio.sleep(_PAUSE_S)
             yield member, member.node.store(_STORE)
     finally:
-        starting.cancel()
-        await asyncio.gather(starting, return_exceptions=True)
+        await cancel_and_wait(starting)
         await running.stop()
 
 

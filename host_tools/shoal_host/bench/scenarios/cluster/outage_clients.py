@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 import shoal
+from shoal.base.futures import cancel_and_wait
 from shoal.client import RemoteStore
 from shoal.errors import ShoalError
 from shoal_host.bench.harness.workload import writer
@@ -75,9 +76,7 @@ async def clients(urls: Sequence[str]) -> AsyncIterator[AckLog]:
             stop.set()
             await asyncio.gather(*tasks)
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_and_wait(*tasks)
 
 
 async def _append(
