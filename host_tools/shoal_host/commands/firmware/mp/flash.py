@@ -11,8 +11,8 @@ from shoal_host.arguments.options import examples, json_option
 from shoal_host.commands.firmware.mp.options import port_option
 from shoal_host.mp import esp, uf2
 from shoal_host.mp.images import MAX_FLASH_BYTES
-from shoal_host.terminal.exits import DAMAGED, USAGE, Failure, one_line
-from shoal_host.terminal.output import print_json
+from shoal_host.terminal.exits import DAMAGED, USAGE, Failure
+from shoal_host.terminal.output import print_result
 from shoal_host.terminal.progress import steps
 
 
@@ -58,10 +58,8 @@ def flash(
         chip = esp.chip_of(content)
         esp.write_firmware(firmware, chip, port, erase=erase, quiet=as_json)
         board = chip.name
-    if as_json:
-        print_json({"board": board, "bytes": len(content), "sha256": digest})
-    else:
-        click.echo(one_line(f"wrote {firmware} to the {board}, SHA-256 {digest}"))
+    text = f"wrote {firmware} to the {board}, SHA-256 {digest}"
+    print_result({"board": board, "bytes": len(content), "sha256": digest}, text, as_json=as_json)
 
 
 def _read_firmware(path: Path) -> bytes:

@@ -27,7 +27,7 @@ from shoal_host.mp.offers import offered_version
 from shoal_host.mp.registry import register, revoke_key, rotate_key, saved_or_new_settings
 from shoal_host.mp.settings import Settings, Wifi, device_names, load_settings, settings_path
 from shoal_host.terminal.exits import ERROR, NOT_FOUND, Failure, one_line
-from shoal_host.terminal.output import note, print_json, print_table
+from shoal_host.terminal.output import note, print_json, print_result, print_table
 from shoal_host.terminal.progress import steps
 from shoal_host.terminal.risks import warn
 
@@ -215,7 +215,4 @@ def revoke(target: Target, name: str, *, mp_dir: Path, as_json: bool) -> None:
     with steps(quiet=True) as step:
         step(f"revoking {name}")
         revoke_key(target, mp_dir, name)
-    if as_json:
-        print_json({"name": name, "revoked": True})
-    else:
-        click.echo(f"revoked {name}")
+    print_result({"name": name, "revoked": True}, f"revoked {name}", as_json=as_json)
