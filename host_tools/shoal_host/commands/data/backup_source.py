@@ -15,10 +15,11 @@ import click
 from shoal.errors import DiskFull, NotFound
 from shoal.system.scratch import scratch_directory, scratch_error
 from shoal.types import timestamp
-from shoal_host.terminal.exits import DAMAGED, UNAVAILABLE, Failure, one_line
+from shoal_host.terminal.exits import DAMAGED, UNAVAILABLE, Failure
 from shoal_host.terminal.output import note
 from shoal_host.terminal.progress import ProgressBar
 from shoal_host.terminal.prompts import asking
+from shoal_host.terminal.risks import warn
 from shoal_host.terminal.signals import ending_signals
 
 if TYPE_CHECKING:
@@ -75,8 +76,7 @@ def chosen_files(files: Sequence[Path], until_us: int | None, option: str = "--u
     # `asking` calls `find`, and lets the user pick a folder if `find` cannot choose between several.
     chosen = asking(find, files)
     made = timestamp(chosen.made_us)
-    for warning in chosen.warnings:
-        note(one_line(f"warning: {warning}"))
+    warn(chosen.warnings)
     if not chosen.is_latest:
         how = f"name {chosen.paths[-1]} in place of the directory, or pass {option} {made}"
         raise Failure(f"the latest backup cannot be restored. For the last intact one, {how}", DAMAGED)

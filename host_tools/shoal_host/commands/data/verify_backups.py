@@ -34,8 +34,9 @@ from shoal.system.scratch import scratch_directory
 from shoal.types import timestamp
 from shoal_host.event_files.kinds import BACKUP, kind_of
 from shoal_host.terminal.exits import DAMAGED, UNAVAILABLE, Failure, exiting_with, one_line
-from shoal_host.terminal.output import note, print_json
+from shoal_host.terminal.output import print_json
 from shoal_host.terminal.progress import ProgressBar
+from shoal_host.terminal.risks import warn
 
 _COUNTED: Final = ("stores", "streams", "events", "snapshots", "subscriptions")
 
@@ -98,8 +99,7 @@ def report_on_directory(directory: Path, until_us: int | None, *, as_json: bool)
             verdict_if_damaged = (
                 f"earlier backups are damaged, but that of {made_at} can be restored: check the disk"
             )
-        for warning in chosen.warnings:
-            note(one_line(f"warning: {warning}"))
+        warn(chosen.warnings)
     counts = {name: getattr(found, name) for name in _COUNTED}
     with exiting_with(0 if found.ok else DAMAGED):
         if as_json:

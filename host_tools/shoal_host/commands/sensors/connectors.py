@@ -31,6 +31,7 @@ from shoal_host.arguments.options import NAME, Target, examples, target_options,
 from shoal_host.commands.consumers.subscription import parked, replay, skip
 from shoal_host.terminal.exits import ERROR, exiting_with, one_line
 from shoal_host.terminal.output import note, print_json, print_result, print_table
+from shoal_host.terminal.risks import warn
 
 if TYPE_CHECKING:
     from shoal.client.connectors import RemoteConnectors
@@ -209,10 +210,9 @@ def _set(kind: Kind, target: Target, name: str, fields: dict[str, Any], *, as_js
         warnings += (made if failure else _once_started(target, made)).status.warnings
         if definition.is_to_shoal and not definition.prefix:
             note(_WITHOUT_PREFIX)
-    for warning in dict.fromkeys(warnings):
-        note(one_line(f"warning: {warning}"))
+    warn([*dict.fromkeys(warnings)])
     if failure is not None:
-        note(one_line(f"warning: {name} is saved and keeps trying, but does not work yet: {failure}"))
+        warn([f"{name} is saved and keeps trying, but does not work yet: {failure}"])
     elif fields.get("discover"):
         _report_discovery(target, name, as_json=as_json)
 
