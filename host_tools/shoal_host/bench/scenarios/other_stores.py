@@ -55,10 +55,14 @@ async def others(bench: Bench) -> list[Row]:
                 pairs = [(each[shoal_rate], each[job]) for each in phases]
                 rows.append(compared(name, what, "events/s", pairs, against))
             else:
-                rows.append(
-                    Row(name, what, problem=f"{package} is not installed; {install_command('bench')}")
-                )
+                rows.append(Row(name, what, problem=missing(package)))
     return rows
+
+
+def missing(*packages: str) -> str | None:
+    """Return what to install if one of the packages is missing."""
+    absent = [each for each in packages if not find_spec(each)]
+    return f"{absent[0]} is not installed; {install_command('bench')}" if absent else None
 
 
 async def shoal_rate(directory: str, seconds: float, writers: int, batch: int, sync_ms: int) -> float:

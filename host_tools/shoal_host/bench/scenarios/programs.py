@@ -5,18 +5,16 @@ from __future__ import annotations
 import time
 from contextlib import closing
 from dataclasses import dataclass
-from importlib.util import find_spec
 from itertools import islice
 from typing import Any, Final
 
 import shoal
 import shoal.sync
-from shoal.base.extras import install_command
 from shoal.types import Delivered, Event, EventFilter
 from shoal_host.bench.harness.bench import PHASES, Bench
 from shoal_host.bench.harness.rows import Row, check_count, compared
 from shoal_host.bench.harness.workload import fill, new_events, payload
-from shoal_host.bench.scenarios.other_stores import require_syncs
+from shoal_host.bench.scenarios.other_stores import missing, require_syncs
 
 _HISTORY: Final = 20
 
@@ -74,8 +72,8 @@ def _receive(store: shoal.sync.Store, kind: str, name: str, events: int) -> int:
 async def decisions(bench: Bench) -> list[Row]:
     """Measure loading, deciding and appending durably, without snapshots or caches."""
     what = f"load {_HISTORY} events, decide, append"
-    if not find_spec("eventsourcing"):
-        return [Row("decide", what, problem=f"eventsourcing is not installed; {install_command('bench')}")]
+    if problem := missing("eventsourcing"):
+        return [Row("decide", what, problem=problem)]
     pairs = await bench.run_job(list[list[float]], decision_phases, bench.sizes.latency_events)
     return [compared("decide", what, "decisions/s", pairs, "the Application of eventsourcing on SQLite")]
 

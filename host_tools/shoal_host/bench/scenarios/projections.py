@@ -22,7 +22,7 @@ from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.processes import shoald
 from shoal_host.bench.harness.rows import Row, check_count, compared
 from shoal_host.bench.scenarios.footprint import resident_bytes
-from shoal_host.bench.scenarios.shop import missing
+from shoal_host.bench.scenarios.other_stores import missing
 
 _ORDERS: Final = EventFilter(stream_pattern="Shop:*")
 _TOPIC: Final = "shop:Advanced"

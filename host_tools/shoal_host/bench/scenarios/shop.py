@@ -12,7 +12,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 from dataclasses import dataclass
 from functools import cache, partial
-from importlib.util import find_spec
 from itertools import count
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -21,13 +20,12 @@ from uuid import UUID, uuid4
 import psutil
 
 import shoal
-from shoal.base.extras import install_command
 from shoal.types import NO_STREAM, Event, NewEvent, StreamWrite
 from shoal_host.bench.harness import postgresql
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.processes import shoald
 from shoal_host.bench.harness.rows import Row, check_count, compared, timed
-from shoal_host.bench.scenarios.other_stores import require_syncs
+from shoal_host.bench.scenarios.other_stores import missing, require_syncs
 from shoal_host.lab.proxy import Direction, Proxy
 
 _STEPS: Final = ("placed", "paid", "shipped")
@@ -91,12 +89,6 @@ async def rows(bench: Bench) -> list[Row]:
         *found,
         compared("shop-ascending-bytes", "the same with ascending ids", "bytes", pairs, "random ids"),
     ]
-
-
-def missing(*packages: str) -> str | None:
-    """Return what to install if one of the packages is missing."""
-    absent = [each for each in packages if not find_spec(each)]
-    return f"{absent[0]} is not installed; {install_command('bench')}" if absent else None
 
 
 async def _measure(
