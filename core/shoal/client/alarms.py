@@ -41,7 +41,9 @@ class RemoteAlarms:
 
     async def set(self, name: str, rule: AlarmRule) -> Alarm:
         """Create or replace an alarm."""
-        request = Request("PUT", _path(name), Effect.ONCE, body=msgspec.json.encode(without_nulls(rule)))
+        request = Request(
+            "PUT", _path(name), Effect.IDEMPOTENT, body=msgspec.json.encode(without_nulls(rule))
+        )
         try:
             return await self._transport.fetch(request, Alarm)
         except InvalidRequest as error:
@@ -70,12 +72,12 @@ class RemoteAlarms:
     async def mute(self, name: str, for_ms: int, *, subject: str | None = None) -> Alarm:
         """Hold back the alarm's `firing` notifications for up to 30 days, or only those of one stream or node."""
         body = msgspec.json.encode(MuteRule(for_ms, subject))
-        return await self._change_mutes(Request("PUT", f"{_path(name)}/mute", Effect.ONCE, body=body))
+        return await self._change_mutes(Request("PUT", f"{_path(name)}/mute", Effect.IDEMPOTENT, body=body))
 
     async def unmute(self, name: str, *, subject: str | None = None) -> Alarm:
         """End all mutes of the alarm, or that of one subject. What is still firing is notified again."""
         params = {} if subject is None else {"subject": subject}
-        return await self._change_mutes(Request("DELETE", f"{_path(name)}/mute", Effect.ONCE, params))
+        return await self._change_mutes(Request("DELETE", f"{_path(name)}/mute", Effect.IDEMPOTENT, params))
 
     async def _change_mutes(self, request: Request) -> Alarm:
         try:

@@ -19,6 +19,7 @@ from shoal.client.retry import Effect, awaits_election, final_error, may_repeat
 from shoal.errors import AlreadyExists, ShoalError, ShuttingDown, Timeout, TooBusy, Unreachable
 
 NODE_FAILURES = (Unreachable, Timeout, ShuttingDown)
+_UNHEDGED = (Effect.ONCE, Effect.IDEMPOTENT)
 T = TypeVar("T")
 Send = Callable[[Attempt[T]], Coroutine[Any, Any, T]]
 OnChannel = Callable[[Attempt[T]], bool]
@@ -38,7 +39,7 @@ class Attempts(msgspec.Struct, Generic[T], eq=False):
     """Makes the attempts of one call, and returns the first success. A struct is the quickest class to create.
 
     If a node has been silent for `attempt_ms`, beyond the long-poll time `wait_ms`, the request is also sent to another
-    node, unless it must not be executed twice.
+    node, if its `Effect` allows that.
     """
 
     _client: Client
@@ -67,6 +68,8 @@ class Attempts(msgspec.Struct, Generic[T], eq=False):
     """Whether an attempt has failed after it had obtained a connection."""
     _unknown: bool = False
     """Whether an attempt that is over may have been applied all the same."""
+    _only: Endpoint | None = None
+    """The node that may have got an IDEMPOTENT write, and so must get all further copies."""
     _returned_error: ShoalError | None = None
     """The latest error other than Unreachable and Timeout, which `_final_error` may prefer to report."""
 
@@ -135,13 +138,15 @@ class Attempts(msgspec.Struct, Generic[T], eq=False):
 
     @property
     def _may_hedge(self) -> bool:
-        return len(self._client.nodes) > 1 and self._request.effect is not Effect.ONCE
+        return len(self._client.nodes) > 1 and self._request.effect not in _UNHEDGED
 
     @property
     def _tried(self) -> frozenset[Endpoint]:
         return self._failed_at.union(each.node for each in self._open)
 
     def _pick(self) -> Endpoint:
+        if self._only is not None:
+            return self._only
         nodes, request = self._client.nodes, self._request
         busy = [each.node for each in self._open]
         # Prefer a node that has not had the long timeout for connecting yet.
@@ -293,6 +298,8 @@ class Attempts(msgspec.Struct, Generic[T], eq=False):
         self._record_failure(ended.node, error, now_ms)
         if self._open and effect is Effect.LEASED and isinstance(error, AlreadyExists):
             return False  # The leader is still serving another copy of this pull.
+        if effect is Effect.IDEMPOTENT and error.outcome == "unknown":
+            self._only = ended.node
         may_continue = may_repeat(error, effect) and not self._client.exchange.closed
         pause_ms = self._pause_ms(error, now_ms) if may_continue else 0
         exhausted = not may_continue or self._exhausted(pause_ms)
@@ -342,7 +349,7 @@ class Attempts(msgspec.Struct, Generic[T], eq=False):
         There is no pause if an untried node is available. A TooBusy error, however, always causes a pause.
         """
         nodes, options, *_ = self._client
-        if not isinstance(error, TooBusy) and nodes.has_untried(now_ms, self._tried):
+        if not (self._only or isinstance(error, TooBusy)) and nodes.has_untried(now_ms, self._tried):
             return 0
         return options.pause_ms(error, max(1, self._failures // len(nodes)), self._left_ms())
 

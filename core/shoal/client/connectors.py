@@ -40,7 +40,9 @@ class RemoteConnectors(Generic[V]):
 
         This succeeds even if the remote system is unreachable. Call `test` to check the connection.
         """
-        request = Request("PUT", self._path(name), Effect.ONCE, body=encode(definition), wait_ms=_WAIT_MS)
+        request = Request(
+            "PUT", self._path(name), Effect.IDEMPOTENT, body=encode(definition), wait_ms=_WAIT_MS
+        )
         try:
             return wire.decode(await self._call(request), self._view)
         except InvalidRequest as error:

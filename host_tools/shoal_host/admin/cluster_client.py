@@ -298,7 +298,7 @@ class ClusterClient:
         """Send a request to the leader through any node, retrying temporary refusals. Raises ShoalError.
 
         A request that is not `repeatable` is never sent again after an unknown outcome. A second leadership transfer,
-        for example, would undo the first.
+        for example, would undo the first. Any other is then repeated only at the same node, which has the first copy.
         """
         urls = await self.own_urls()
         last_error: ShoalError | None = None
@@ -314,6 +314,7 @@ class ClusterClient:
                 retryable = _is_retryable(error, alone=len(urls) == 1)
                 if unknown := outgoing.method != "GET" and (unknown or error.outcome == "unknown"):
                     error.outcome = "unknown"  # An earlier attempt may have been applied.
+                    urls = urls[:1]
                 if not retryable or (unknown and not repeatable):
                     raise
                 last_error = error

@@ -10,28 +10,24 @@ import pytest_asyncio
 
 import shoal
 from shoal.client.http_request import HttpExchange, lost_connection
-from shoal.errors import NotFound, OutcomeUnknown
-from shoal.features.alarms.rules import AlarmRule, SilentCondition
-from shoal.features.connectors.definitions import OutputDefinition
-from tests.support.waiting import eventually
+from shoal.errors import NotFound
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
 class Network:
-    """Keeps a copy of each write. While `losses` lasts, successful ones that end in `path` lose their responses."""
+    """Keeps a copy of each write. While `losses` lasts, successful ones lose their responses."""
 
     def __init__(self, monkeypatch):
         self.copies = []
         self.losses = 0
-        self.path = ""
         send = self._send = HttpExchange.send
 
         async def copying(exchange, url, outgoing, *arguments):
             if outgoing.method != "GET":
                 self.copies.append((exchange, url, outgoing))
             reply = await send(exchange, url, outgoing, *arguments)
-            if self.losses and outgoing.method != "GET" and outgoing.path.endswith(self.path):
+            if self.losses and outgoing.method != "GET":
                 self.losses -= 1
                 raise lost_connection(url)
             return reply
@@ -99,34 +95,3 @@ async def test_many_programs_create_and_delete_at_once(store):
 
     await asyncio.gather(*(program(f"short-{number}") for number in range(300)))
     assert await store.subscriptions.list() == []
-
-
-async def test_only_a_consumer_with_a_generated_name_repeats_its_leave(store, network):
-    for name, copies in [(None, 2), ("worker", 1)]:
-        async with store.subscriptions.subscribe("all", None, "mails", consumer=name) as consumer:
-            await store.streams.append("order", shoal.ANY_VERSION, [shoal.NewEvent("placed", {})])
-            await anext(consumer)
-            await eventually(
-                lambda: any(outgoing.path.endswith("/attend") for *_, outgoing in network.copies)
-            )
-            network.losses, network.path = 1, "/leave"
-        assert sum(outgoing.path.endswith("/leave") for *_, outgoing in network.copies) == copies
-        network.copies = []
-
-
-RULE = AlarmRule(SilentCondition("barn"), for_ms=60_000, notify=["none"])
-OVERWRITING = {
-    "alarm": lambda store: store.alarms.set("quiet", RULE),
-    "mute": lambda store: store.alarms.mute("quiet", 60_000),
-    "unmute": lambda store: store.alarms.unmute("quiet"),
-    "output": lambda store: store.outputs.set("central", OutputDefinition("shoal+http://127.0.0.1:1")),
-}
-
-
-@pytest.mark.parametrize("call", OVERWRITING)
-async def test_a_call_that_would_overwrite_a_later_one_is_sent_once(store, network, call):
-    await store.alarms.set("quiet", RULE)
-    network.copies, network.losses = [], 1
-    with pytest.raises(OutcomeUnknown):
-        await OVERWRITING[call](store)
-    assert len(network.copies) == 1

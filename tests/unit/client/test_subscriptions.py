@@ -357,10 +357,10 @@ REPEATED = {
     "ack": (lambda s: s.ack("s", "sub", 1), CHECKPOINT),
     "ack_leases": (lambda s: s.ack_leases("sub", ["l"]), CHECKPOINT),
     "nack": (lambda s: s.nack("sub", ["l"]), CHECKPOINT),
+    "leave": (lambda s: s.leave("sub", "me"), json_response(None, 204)),
     "parked": (lambda s: s.parked("sub"), json_response({"events": [], "next": None})),
 }
 ONCE = {
-    "leave": (lambda s: s.leave("sub", "me"), json_response(None, 204)),
     "update": (lambda s: s.update("sub", ordered=True), FOUND),
     "replay_parked": (lambda s: s.replay_parked("sub"), json_response({"replayed": 1})),
     "reset": (lambda s: s.reset("sub", "end"), FOUND),

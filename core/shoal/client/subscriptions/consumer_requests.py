@@ -167,7 +167,7 @@ class ConsumerRequests:
         is_unique = self._running.get((name, consumer), _Known()).is_unique
         path, body = f"/subscriptions/{path_segment(name)}/leave", wire.plain_body({"consumer": consumer})
         await self._transport.call(
-            Request("POST", path, Effect.KEYED if is_unique else Effect.ONCE, body=body)
+            Request("POST", path, Effect.KEYED if is_unique else Effect.IDEMPOTENT, body=body)
         )
 
     async def keep_alive(self, name: str, consumer: str, *, is_unique: bool) -> None:
