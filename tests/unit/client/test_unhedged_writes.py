@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from shoal.base.futures import cancel_and_wait
 from shoal.client.retry import RetryPolicy
 from shoal.errors import Forbidden, OutcomeUnknown
 from shoal.features.alarms.rules import AlarmRule, SilentCondition
@@ -69,3 +70,15 @@ async def test_a_command_stays_with_the_node_behind_a_gateway_that_has_lost_the_
     ):
         await client.take_back("main", "correction")
     assert (len(first.seen), second.seen) == (2, [])
+
+
+async def test_a_consumer_with_a_generated_name_leaves_at_any_node(clients):
+    async with ScriptedNode(hang_up) as first, ScriptedNode(json_response(None, 204)) as second:
+        store = clients.connect(first, second, timeout_ms=600_000)
+        requests = store.subscriptions._requests
+        running = asyncio.create_task(requests.keep_alive("mails", "generated", is_unique=True))
+        await asyncio.sleep(0)
+        for _ in (first, second):  # Either node may be asked first.
+            await store.subscriptions.leave("mails", "generated")
+        await cancel_and_wait(running)
+    assert (bool(first.seen), len(second.seen)) == (True, 2)

@@ -164,7 +164,7 @@ class ConsumerRequests:
 
     async def leave(self, name: str, consumer: str) -> None:
         """Remove a consumer. A late copy would also remove its successor, unless the name was generated."""
-        is_unique = self._running.get((name, consumer), _Known()).is_unique
+        is_unique = any(key == (name, consumer) and known.is_unique for key, known in self._running.items())
         path, body = f"/subscriptions/{path_segment(name)}/leave", wire.plain_body({"consumer": consumer})
         await self._transport.call(
             Request("POST", path, Effect.KEYED if is_unique else Effect.IDEMPOTENT, body=body)
