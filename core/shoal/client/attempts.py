@@ -159,7 +159,7 @@ class Attempts(msgspec.Struct, Generic[T], eq=False):
 
     def _attempt(self, node: Endpoint, traffic: Traffic) -> Attempt[T]:
         timeout_ms = self._client.options.timeout_ms
-        limit_ms = max(1, self._deadline_ms - self._began_ms)
+        limit_ms = self._deadline_ms - self._began_ms if self._deadline_ms > self._began_ms else 1
         if timeout_ms is not None and self._request.effect is Effect.ONCE:
             # This request must not be executed twice, so nodes are tried one at a time. Give each node only a share of
             # the timeout, so that a hanging node leaves time to try the others.
