@@ -135,3 +135,21 @@ async def test_a_removal_that_is_always_outdated_says_so_and_removes_nothing(tmp
         with pytest.raises(Unavailable, match="try again") as caught:
             await REMOVALS[removal](store, "order")
         assert (caught.value.outcome, await readable(store, "order")) == ("not-applied", 5)
+
+
+@pytest.mark.slow
+async def test_a_replayed_event_stays_or_is_recorded(tmp_path):
+    async with opened(small(tmp_path), inline_dependencies()) as node:
+        store = node.store("main")
+        for delay in range(40):
+            name = f"order-{delay}"
+            await store.streams.append(name, ANY_VERSION, events(2))
+            await store.subscriptions.create("stream", name, name, ordered=False)
+            first, second = await store.subscriptions.pull(name, 2)
+            await store.subscriptions.nack(name, [first.lease], "park")
+            await store.subscriptions.ack_leases(name, [second.lease])
+            removing = asyncio.create_task(REMOVALS["scavenge"](store, name))
+            await turns(delay)
+            await store.subscriptions.replay_parked(name)
+            await removing
+            assert await readable(store, name) + await recorded(store, name) == 2, delay

@@ -1,8 +1,8 @@
 """Finds the commands that are outdated, because the subscriptions have changed since their senders looked at them.
 
 A removal is prepared from the subscriptions as they are at some index of the log, its `as_of`. The leader refuses the
-removal if a later command may have given a subscription a claim to the events. Likewise, it refuses to create a
-subscription that a later command has deleted. A refused command is never logged, so the stored formats know no `as_of`.
+removal if a later command may have given a subscription or an archive a claim to the events. Likewise, it refuses to
+create a subscription that a later command has deleted. A refused command is never logged, so no format has `as_of`.
 """
 
 from __future__ import annotations
@@ -23,12 +23,11 @@ from shoal.model.machine.commands import (
     CutStream,
     DeleteStream,
     DeleteSubscription,
-    RemoveRetention,
-    ReplayParked,
     ReportProjection,
     ResetSubscription,
     SetRetention,
 )
+from shoal.model.machine.retention_policies import governs
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.store.state.memory import StoreMemory
 
@@ -38,13 +37,11 @@ Redefinition = (
     CreateSubscription
     | ChangeSubscription
     | ResetSubscription
-    | ReplayParked
     | ReportProjection
     | DeleteSubscription
     | SetRetention
-    | RemoveRetention
 )
-"""The commands that can outdate another one. Progress cannot, because it only gives up claims."""
+"""The commands that can outdate another one. A replay cannot, because a removal records parked events anyway."""
 
 
 class Redefinitions:
@@ -81,8 +78,12 @@ def _outdates(change: Redefinition, command: Command, known: Mapping[str, Subscr
         return isinstance(command, CreateSubscription) and command.name == change.name
     if not isinstance(command, CutStream | DeleteStream):
         return False
-    if isinstance(change, SetRetention | RemoveRetention):
-        return isinstance(command, CutStream)
+    if isinstance(change, SetRetention):
+        return bool(
+            isinstance(command, CutStream)
+            and change.policy.archive
+            and governs(change.policy, command.stream_id)
+        )
     if isinstance(change, CreateSubscription):
         definition = change.definition
     elif (state := known.get(change.name)) is None or (

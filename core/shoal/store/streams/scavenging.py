@@ -198,7 +198,7 @@ class Removal:
         return self._result()
 
     def submit(self) -> asyncio.Future[Any] | None:
-        """Submit the waiting cut, if there is one. Pass the result on to `finish`."""
+        """Submit the waiting cut, if there is one and it is still wanted. Pass the result on to `finish`."""
         if (cut := self.waiting) is None:
             return None
 
@@ -207,6 +207,8 @@ class Removal:
                 self._log(cut.command.before_version)
 
         try:
+            if not self._is_wanted:
+                return None
             submitted = self._context.submit(cut.command, self.stream_id, cut.command_bytes, self._as_of)
         except ShoalError as error:
             submitted = self._context.loop.create_future()
@@ -224,6 +226,10 @@ class Removal:
             self._removed(cut)
             return self._result()
         return await self.run()
+
+    @property
+    def _is_wanted(self) -> bool:
+        return self._how.policy is None or self._how.policy in self._context.memory.state.policies
 
     async def _narrow(self) -> None:
         context = self._context
@@ -268,10 +274,9 @@ class Removal:
     async def _remove(self) -> None:
         """Remove the events before version `_stop`. With a limit, stop early when `BATCHES_MS` has passed."""
         context = self._context
-        policy = self._how.policy
         deadline_ms = context.now_ms() + BATCHES_MS
         refusals = 0
-        while self._first < self._stop and (policy is None or policy in context.memory.state.policies):
+        while self._first < self._stop and self._is_wanted:
             batch_start = self._first
             try:
                 await self._remove_batch(self._stop)

@@ -7,15 +7,19 @@ import pytest
 
 from shoal.model.machine.commands import (
     CreateSubscription,
+    CutStream,
     Definition,
     DeleteStream,
     DeleteSubscription,
     ReplayParked,
     ReportProjection,
+    retention_command,
 )
 from shoal.model.machine.outdated import Outdated
+from shoal.model.machine.removed_positions import Removed
+from shoal.model.machine.retention_policies import with_archive
 from shoal.store.pipeline import redefinitions
-from shoal.types import ANY_VERSION, SubscriptionOptions
+from shoal.types import ANY_VERSION, RetentionPolicy, SubscriptionOptions
 from tests.support.fakes.sequencer_harness import SequencerHarness
 from tests.unit.store.pipeline.test_forwarding import Pair
 
@@ -54,14 +58,25 @@ async def test_a_change_that_the_sender_has_seen_or_that_changed_nothing_does_no
     assert not await is_refused(node, REMOVAL, 1)
 
 
-async def test_a_replay_counts_and_the_report_of_a_projection_without_a_hold_does_not():
+async def test_neither_a_replay_counts_nor_the_report_of_a_projection_without_a_hold():
     node = SequencerHarness()
     node.sequencer.decider.level = 9
     made = await apply(node, create())
     await apply(node, ReportProjection("main", "$projection:sales", b"{}", 0))
-    assert not await is_refused(node, REMOVAL, 1)
     await apply(node, ReplayParked("main", "mails", made.state.generation, [1]))
-    assert await is_refused(node, REMOVAL, 1)
+    assert not await is_refused(node, REMOVAL, 1)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "archive", "refused"),
+    [("order", "nas", True), ("other", "nas", False), ("order", None, False)],
+)
+async def test_a_policy_counts_only_if_it_archives_the_stream(pattern, archive, refused):
+    node = SequencerHarness()
+    await apply(
+        node, retention_command("main", with_archive(RetentionPolicy("old", pattern, max_count=1), archive))
+    )
+    assert await is_refused(node, CutStream("main", "order", 1, Removed(1)), 0) == refused
 
 
 async def test_only_a_delete_of_the_same_name_outdates_a_create():
