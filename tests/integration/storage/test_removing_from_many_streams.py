@@ -332,3 +332,15 @@ async def test_a_batch_ends_early(tmp_path, monkeypatch, cause):
         before = syncs(node)
         await store.streams.scavenge_matching("order-*", **LAST_ONLY)
         assert syncs(node) - before == 2
+
+
+async def test_a_second_archive_that_is_set_meanwhile_gets_the_events_too(tmp_path, monkeypatch):
+    usb, nas = disk(tmp_path / "usb"), disk(tmp_path / "nas")
+    async with opened(with_archives(tmp_path / "data", usb=usb, nas=nas)) as node:
+        store = node.store("main")
+        (name,) = await shop(node, 1)
+        left = before_reading(
+            monkeypatch, store, name, lambda: store.retention.set("order-*", max_count=9, archive="nas")
+        )
+        await store.streams.scavenge(name, archive="usb", **LAST_ONLY)
+    assert (left, [len(archived(each, stream_id=name)) for each in (usb, nas)]) == ([], [2, 2])

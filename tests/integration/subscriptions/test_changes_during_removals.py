@@ -10,9 +10,10 @@ from itertools import count
 
 import pytest
 
-from shoal.errors import Unavailable
+from shoal.errors import DiskFull, Unavailable
 from shoal.store.pipeline.redefinitions import Redefinitions
 from shoal.store.reads.retention_holds import lost_events
+from shoal.store.subscriptions import output_progress
 from shoal.types import ANY_VERSION
 from tests.support.fixtures.nodes import events, inline_dependencies, opened, small
 
@@ -153,3 +154,26 @@ async def test_a_replayed_event_stays_or_is_recorded(tmp_path):
             await store.subscriptions.replay_parked(name)
             await removing
             assert await readable(store, name) + await recorded(store, name) == 2, delay
+
+
+@pytest.mark.parametrize("needed_level", [9, 10], ids=["one command", "two commands"])
+async def test_an_output_that_begins_again_forgets_its_parked_events_unless_the_disk_is_full(
+    tmp_path, monkeypatch, needed_level
+):
+    monkeypatch.setattr(output_progress, "SUBSCRIPTIONS_RECREATED", needed_level)
+    async with opened(small(tmp_path), inline_dependencies()) as node:
+        store = node.store("main")
+        await store.streams.append("order", ANY_VERSION, events(2))
+        await store.output_progress.restart("out", None, 0)
+        with store.output_progress.feed("out") as feed:
+            await feed.finish(await feed.next(2), {1: "refused"})
+            await feed.saved()
+        node.sequencer.disk_full = DiskFull("the disk is full")
+        with pytest.raises(DiskFull):
+            await store.output_progress.restart("out", "o*", 0)
+        node.sequencer.disk_full = None
+        await store.streams.append("other", ANY_VERSION, events(1))
+        assert (await store.subscriptions.stats("$output:out")).parked == 1
+        await store.output_progress.restart("out", "o*", 0)
+        stats = await store.subscriptions.stats("$output:out")
+        assert (stats.parked, stats.lag) == (0, 3)
