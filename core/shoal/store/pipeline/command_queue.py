@@ -99,6 +99,7 @@ class CommandQueue:
                 and self._decider.redefinitions.outdate(command, pending.as_of, memory, ahead)
             ):
                 pending.fail(Outdated())
+                self._wake()  # If this leaves no entry, nothing else wakes the commands that had to wait for this one.
                 continue
             current.append(pending)
             if isinstance(command, Redefinition):

@@ -19,7 +19,7 @@ from shoal.model.machine.outdated import Outdated
 from shoal.model.machine.removed_positions import Removed
 from shoal.model.machine.retention_policies import with_archive
 from shoal.store.pipeline import redefinitions
-from shoal.types import ANY_VERSION, RetentionPolicy, SubscriptionOptions
+from shoal.types import ANY_VERSION, Condition, Query, QueryItem, RetentionPolicy, SubscriptionOptions
 from tests.support.fakes.sequencer_harness import SequencerHarness
 from tests.unit.store.pipeline.test_forwarding import Pair
 
@@ -124,3 +124,12 @@ async def test_below_level_nine_a_forwarded_command_has_only_the_fields_that_ear
     await pair.deliver()
     await pair.commit()
     await future
+
+
+async def test_a_command_that_had_to_wait_for_a_refused_one_needs_no_timer():
+    node = SequencerHarness()
+    await apply(node, create())
+    refused = node.sequencer.submit(REMOVAL, 10, as_of=0)
+    appended = node.append(condition=Condition(Query((QueryItem(("other",)),)), 0))
+    await node.through()
+    assert (type(refused.exception()), appended.done()) == (Outdated, True)
