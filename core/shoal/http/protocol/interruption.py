@@ -1,4 +1,4 @@
-"""Ends the requests that must not go on: the token was revoked, or the node is shutting down or cannot serve reads.
+"""Ends the requests that must not continue: the token was revoked, or the node shuts down or cannot serve reads.
 
 A request can be ended only inside an `Interruptible` block, so a write never is once it has been proposed. One task of
 the `Watchdog` checks all blocks. A block itself has no task and no timer, because every read passes through one.
@@ -118,7 +118,7 @@ class Interruptible:
             del self._watchdog.blocks[self._task]
         else:
             self._watchdog.blocks[self._task] = self._outer
-        # If another cancellation remains, as for a lost connection, that one goes on.
+        # If another cancellation remains, as for a lost connection, that one continues.
         if self._error is not None and not self._task.uncancel() and kind is asyncio.CancelledError:
             raise self._error
 

@@ -276,7 +276,7 @@ def require_disk(path: Path) -> None:
     """Raise OSError if `path`, which need not exist, lies where a disk with backups was mounted, and none is now."""
     *unmounted, _ = _up_to_mount_point(path)
     for each in unmounted:
-        if os.path.exists(record := _disk_record(each)):  # noqa: PTH110 - never raises
+        if os.path.exists(record := _disk_record(each)):  # noqa: PTH110 - Path.exists raises if access is denied
             raise OSError(
                 f"{path} was on a disk that is no longer mounted at {each}: mount that disk, or a new one. To back up "
                 f"there without it, create the directory if it is missing, and run `rm {shlex.quote(str(record))}`"
