@@ -86,6 +86,7 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "`follow` tells the node how far a projection has come, so that the status reports a stall.",
         "A changed output keeps its hold through a crash.",
         "A removal on a follower respects even the subscriptions that the follower does not know yet.",
+        "An alarm can fire when a field keeps one value (`shoal alarm set NAME unchanged`).",
     ),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""
@@ -204,6 +205,9 @@ SUBSCRIPTIONS_RECREATED: Final = 9
 
 AS_OF_FORWARDED: Final = 9
 """From this level on, the leader checks whether a forwarded command is outdated. Before, only the follower does."""
+
+UNCHANGED_ALARMS: Final = 9
+"""From this level on, there can be alarms of the kind `unchanged`."""
 
 
 class LevelStatus(msgspec.Struct, frozen=True):
