@@ -279,3 +279,17 @@ def test_a_leak_comes_first_and_each_problem_is_shown_once_in_its_colour(
         press(page, "Save")
     assert saved.value.request.post_data_json["heartbeat"] == "https://example.org/***"
     page.unroute_all(behavior="wait")
+
+
+def test_the_form_makes_and_keeps_an_alarm_for_a_value_that_does_not_change(page, visit, store) -> None:
+    measure(store, "attic", celsius=20)
+    visit("alarms")
+    press(page, "New alarm")
+    page.get_by_label("When").select_option("unchanged")
+    fill(page, {"Name": "frozen", "Field": "celsius", "For at least (minutes)": "0.05"})
+    check_view(page, "unchanged-form")
+    press(page, "Save")
+    expect(card(page, "frozen")).to_contain_text("celsius in attic is 20, and has not changed for 3 seconds")
+    press(card(page, "frozen"), "Edit")
+    expect(page.get_by_label("When")).to_have_value("unchanged")
+    expect(page.get_by_label("Field", exact=True)).to_have_value("celsius")

@@ -7,7 +7,8 @@ If the request uses the option, that check raises the error that tells the user 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Final
 
 import msgspec
 
@@ -21,6 +22,7 @@ from shoal.features.alarms.rules import (
     AlarmRule,
     MuteRule,
     ProblemCondition,
+    UnchangedCondition,
     check_defaults_level,
     check_level_2,
     check_mute_level,
@@ -29,8 +31,14 @@ from shoal.features.alarms.rules import (
     without_nulls,
 )
 from shoal.features.alarms.views import Alarm, AlarmList, AlarmTest, DefaultTargets
+from shoal.model.capabilities import Capability
 from shoal.model.machine.feature_levels import DEFAULT_TARGETS, HEARTBEATS, REMINDERS_AND_MUTES, require_level
 from shoal.outbound.attempt import TIMEOUT_S
+
+_NEEDS: Final[Mapping[type, Capability]] = {
+    ProblemCondition: "problem-alarms",
+    UnchangedCondition: "unchanged-alarms",
+}
 
 
 class RemoteAlarms:
@@ -51,9 +59,7 @@ class RemoteAlarms:
                 require_level(HEARTBEATS - 1, HEARTBEATS, "a heartbeat", pointer="/heartbeat")
             if lacks_field(error, "remind_ms"):
                 check_reminder(rule, REMINDERS_AND_MUTES - 1)
-            if lacks(
-                error, "problem-alarms" if isinstance(rule.condition, ProblemCondition) else "alarm-filters"
-            ):
+            if lacks(error, _NEEDS.get(type(rule.condition), "alarm-filters")):
                 check_level_2(rule.condition)
             if error.facts.get("pointer") == "/notify/0":  # earlier releases take `none` for a URL
                 check_nobody(rule, DEFAULT_TARGETS - 1)

@@ -52,6 +52,7 @@ _REFUSALS_OF_RELEASES: Final[Mapping[Capability, Callable[[ShoalError], bool]]] 
     ),
     "stream-waits": lambda error: lacks_field(error, "stream_id"),
     "time-mean": lambda error: "is not a parameter" in error.detail,
+    "unchanged-alarms": lambda error: "'unchanged'" in error.detail,
 }
 
 

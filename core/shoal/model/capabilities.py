@@ -22,6 +22,7 @@ Capability = Literal[
     "skip-known",
     "stream-waits",
     "time-mean",
+    "unchanged-alarms",
 ]
 """Never rename or remove one: clients would conclude that the node lacks it."""
 

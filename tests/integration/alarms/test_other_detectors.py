@@ -350,7 +350,6 @@ async def test_a_report_about_a_microcontroller_is_no_detector(home):
 @pytest.mark.parametrize(
     ("condition", "stream", "messages"),
     [
-        (SMOKE, "hall", [{"mq2": {"smoke": ppm}} for ppm in (0, 1, 12)]),
         (LEAK, "road", [{"surface": each} for each in ("dry", "wet", "icy")]),
         (LEAK, WASHER, [entity("on"), entity("on", "running")]),
     ],

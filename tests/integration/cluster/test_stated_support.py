@@ -10,7 +10,7 @@ from aiohttp.test_utils import TestServer as Server
 
 import shoal
 from shoal.errors import InvalidRequest, NotFound, ShoalError
-from shoal.features.alarms.rules import AlarmRule, SilentCondition
+from shoal.features.alarms.rules import AlarmRule, SilentCondition, UnchangedCondition
 from shoal.http.protocol import problems
 from shoal.model.capabilities import SUPPORTS, Capability
 from tests.support.fixtures.cluster import in_process_cluster
@@ -52,6 +52,11 @@ CALLS = {
         "is not a parameter",
     ),
     "time-mean": (lambda store: store.series("s", "n", time_mean=True), InvalidRequest, "is not a parameter"),
+    "unchanged-alarms": (
+        lambda store: store.alarms.set("a", AlarmRule(UnchangedCondition("n"), for_ms=1000)),
+        InvalidRequest,
+        "Invalid value 'unchanged'",
+    ),
 }
 """For each capability: a call that needs it, and the error and text with which a release without it refuses."""
 

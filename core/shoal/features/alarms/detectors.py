@@ -62,15 +62,18 @@ def _meets(condition: ValueCondition, field: ShownField, state: str) -> bool:
     return judged is not None and judged[0]
 
 
-def watches(condition: ValueCondition, stream_id: str, detector: ShownField) -> bool:
+def watches(condition: ValueCondition, stream_id: str, detector: ShownField, *, sends_levels: bool) -> bool:
     """Return whether a condition names a detector's field, and says when that means danger."""
     # A limit shows that a number such as `gas` is a measurement, which only happens to be 0 or 1 at times.
-    is_measured = condition.equals is None and detector.kind == "number" and detector.field not in UNNAMED
+    is_measured = detector.kind == "number" and (sends_levels or detector.field not in UNNAMED)
     return (
         detector.field in names_of(condition)
         and (not condition.types or detector.type in condition.types)
         and compile_wildcard(condition.stream or "*")(stream_id)
-        and (is_measured or fires_for(condition, detector))
+        and (
+            (is_measured and condition.equals is None)
+            or (not sends_levels and fires_for(condition, detector))
+        )
     )
 
 

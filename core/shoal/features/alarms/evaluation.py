@@ -7,6 +7,9 @@ such as a stream, goes through these states:
 2. It is *firing* from then on, which is one *incident*. If `MAX_FIRING` others fire, it goes to `Overflow` instead.
 3. The incident ends when the condition has been false for one of `RESOLVE_DELAYS_MS`. A subject that fires again gets
    the next longer delay, so it is remembered until the condition has been false for `FIRINGS_RESET_MS`.
+
+A stream with several detectors has one *part* for each, which goes through these states by itself. Each part is told
+when it begins to fire, but the stream has one incident, which ends with its last part.
 """
 
 from __future__ import annotations
@@ -53,7 +56,8 @@ class Observation(NamedTuple):
     next leader can detect new events.
 
     If the check is based on an event, `age_ms` is the event's age at the time `at_ms`. `held_ms` is how long the
-    condition had been true before that event. `remedy` is the end of `message` that says what to do.
+    condition had been true before that event. `remedy` is the end of `message` that says what to do. `part` names a
+    detector, and is empty for what the alarm itself names.
     """
 
     subject: str
@@ -64,10 +68,11 @@ class Observation(NamedTuple):
     held_ms: int | None = None
     age_ms: int = 0
     remedy: str = ""
+    part: str = ""
 
 
 @dataclass(slots=True)
-class _Subject:
+class _Part:
     latest: Observation
     since_ms: int
     """When `latest.holds` last changed."""
@@ -75,6 +80,7 @@ class _Subject:
     """The count of incidents that chooses among `RESOLVE_DELAYS_MS`."""
     fired_ms: tuple[int, ...] = ()
     """When the latest incidents of a state began."""
+    is_firing: bool = False
 
 
 class Overflow:
@@ -140,8 +146,8 @@ class Evaluator:
     The alarm fires for a subject once the condition has held for `for_ms`. The other arguments restore the state after
     a restart or a leader change:
 
-    - `firing`: the subjects that are firing.
-    - `waiting_since_ms`: when the condition began to hold, for each subject that is not firing yet.
+    - `firing`: the subjects that are firing. `parts` has the firing parts of those that have several.
+    - `waiting_since_ms`: what the property of that name returned.
     - `overflow`: the number of firing subjects beyond the limit `MAX_FIRING`.
 
     `of_state` says that the condition is a state, such as an open door, and not a limit.
@@ -155,15 +161,22 @@ class Evaluator:
         overflow: int = 0,
         *,
         of_state: bool = False,
+        parts: Mapping[str, Iterable[str]] | None = None,
     ) -> None:
         self._for_ms = for_ms
         self._of_state = of_state
         self._firing = set(firing)
-        # The empty message marks a subject that this leader has not observed yet. It counts as having fired once.
+        # The empty message marks a part that this leader has not observed yet. It counts as having fired once.
         self._subjects = {
-            name: _Subject(Observation(name, holds=True, message="", at_ms=0), 0, 1) for name in self._firing
+            name: {
+                part: _Part(
+                    Observation(name, holds=True, message="", at_ms=0, part=part), 0, 1, is_firing=True
+                )
+                for part in (parts or {}).get(name, [""])
+            }
+            for name in self._firing
         }
-        # A saved start of a wait stays here until its subject is first observed.
+        # A saved start of a wait stays here until its part is first observed.
         self._restored = dict(waiting_since_ms or {})
         self._changes: list[Observation] = []
         self.overflow = Overflow(overflow)
@@ -171,7 +184,7 @@ class Evaluator:
     @property
     def holding(self) -> list[str]:
         """The subjects (such as streams or nodes) that met the alarm's condition when last observed."""
-        return [name for name, subject in self._subjects.items() if subject.latest.holds]
+        return [name for name in self._subjects if self.holds(name)]
 
     @property
     def full(self) -> bool:
@@ -180,81 +193,103 @@ class Evaluator:
 
     @property
     def waiting_since_ms(self) -> dict[str, int]:
-        """Map each subject that meets the condition, but is not firing yet, to the time when the condition began."""
-        observed = {name: self._subjects[name].since_ms for name in self.holding if name not in self._firing}
-        return self._restored | observed
+        """Map each part that meets the condition, but is not firing yet, to the time when the condition began."""
+        waiting = (each for each in self._parts() if each.latest.holds and not each.is_firing)
+        return self._restored | {
+            _key(each.latest.subject, each.latest.part): each.since_ms for each in waiting
+        }
+
+    def _parts(self, name: str | None = None) -> list[_Part]:
+        """Return the parts of one subject, or of all."""
+        subjects = self._subjects.values() if name is None else [self._subjects.get(name, {})]
+        return [each for parts in subjects for each in parts.values()]
 
     def holds(self, name: str) -> bool:
         """Return whether a subject met the condition when last observed."""
-        return name in self._subjects and self._subjects[name].latest.holds
+        return any(each.latest.holds for each in self._subjects.get(name, {}).values())
+
+    def active(self, name: str) -> dict[str, Observation]:
+        """Return the last observations of a subject's parts that are waiting or firing."""
+        return {
+            each.latest.part: each.latest for each in self._parts(name) if each.latest.holds or each.is_firing
+        }
+
+    def firing_parts(self, name: str) -> list[str]:
+        """Return the parts of a subject that are firing."""
+        return sorted(each.latest.part for each in self._parts(name) if each.is_firing)
 
     def latest(self, name: str) -> Observation | None:
-        """Return a subject's last observation, unless this leader has made none."""
-        subject = self._subjects.get(name)
-        return subject.latest if subject and subject.latest.message else None
+        """Return a subject's last observation, unless this leader has made none. It names all parts that hold."""
+        observed = [each for each in self.active(name).values() if each.message]
+        if not (holding := [each for each in observed if each.holds]):
+            return next(iter(observed), None)
+        return holding[0]._replace(message=" and ".join(each.message for each in holding[:NAMED_SUBJECTS]))
 
     def observe(self, observation: Observation) -> None:
-        """Record an observation, which stays valid until the same subject is observed again."""
-        since_ms = self._restored.pop(observation.subject, observation.at_ms)
-        subject = self._subjects.get(observation.subject)
-        if subject is None:
-            if not observation.holds or self.full:
+        """Record an observation, which stays valid until the same part of the subject is observed again."""
+        name = observation.subject
+        since_ms = self._restored.pop(_key(name, observation.part), observation.at_ms)
+        part = self._subjects.get(name, {}).get(observation.part)
+        if part is None:
+            if not observation.holds or (self.full and name not in self._subjects):
                 return
-            subject = self._subjects[observation.subject] = _Subject(observation, since_ms)
-        if observation.holds != subject.latest.holds:
-            # If the condition has just ended, `subject.latest` still meets it, and this is the last chance to fire for
+            part = self._subjects.setdefault(name, {})[observation.part] = _Part(observation, since_ms)
+        if observation.holds != part.latest.holds:
+            # If the condition has just ended, `part.latest` still meets it, and this is the last chance to fire for
             # it. The next periodic check would miss such a short spike.
             held_ms = (
-                observation.at_ms - subject.since_ms if observation.held_ms is None else observation.held_ms
+                observation.at_ms - part.since_ms if observation.held_ms is None else observation.held_ms
             )
-            self._fire_if_due(subject, held_ms)
-            self.overflow.subjects.pop(observation.subject, None)
-            subject.since_ms = observation.at_ms
-        subject.latest = observation
+            self._fire_if_due(part, held_ms)
+            part.since_ms = observation.at_ms
+        part.latest = observation
         if observation.holds:
-            subject.since_ms = min(subject.since_ms, observation.at_ms - (observation.held_ms or 0))
+            part.since_ms = min(part.since_ms, observation.at_ms - (observation.held_ms or 0))
             # If the rule has no minimum duration (`for_ms`), fire at once. Otherwise wait, because unread events may
             # show that the condition ended too soon.
             if not self._for_ms:
-                self._fire_if_due(subject, 0)
-        elif not subject.firings:
-            # The subject has not fired, so there is neither an incident to end nor a count of firings to remember.
-            del self._subjects[observation.subject]
+                self._fire_if_due(part, 0)
+            return
+        if not self.holds(name):
+            self.overflow.subjects.pop(name, None)
+        if not part.firings:
+            # The part has not fired, so there is neither an incident to end nor a count of firings to remember.
+            self._drop(part)
         elif self._of_state:  # the door may open again before the next periodic check
-            self._end_if_due(subject, observation.at_ms - subject.since_ms)
+            self._end_if_due(part, observation.at_ms - part.since_ms)
 
-    def forget(self, name: str, message: str) -> Observation | None:
-        """End a subject's incident or wait without delay. Return its last observation, if that met the condition."""
+    def forget(self, name: str, message: str) -> list[Observation]:
+        """End a subject's incident or wait without delay. Return the last observations that met the condition."""
         self.overflow.subjects.pop(name, None)
-        if (subject := self._subjects.pop(name, None)) is None:
-            return None
+        last = [each.latest for each in self._subjects.pop(name, {}).values()]
         if name in self._firing:
             self._firing.remove(name)
-            self._changes.append(subject.latest._replace(holds=False, message=message))
-        return subject.latest if subject.latest.holds else None
+            self._changes.append(last[0]._replace(holds=False, message=message))
+        return [each for each in last if each.holds]
 
-    def move_wait(self, name: str, held_ms: int) -> None:
+    def move_wait(self, name: str, held_ms: int, part: str = "") -> None:
         """Correct how long the alarm condition has been true for `name`, after an event arrived out of order."""
-        self._restored.pop(name, None)
-        subject = self._subjects.get(name)
-        if subject is not None and subject.latest.holds:
-            subject.latest = subject.latest._replace(held_ms=held_ms)
-            subject.since_ms = subject.latest.at_ms - held_ms
+        self._restored.pop(_key(name, part), None)
+        found = self._subjects.get(name, {}).get(part)
+        if found is not None and found.latest.holds:
+            found.latest = found.latest._replace(held_ms=held_ms)
+            found.since_ms = found.latest.at_ms - held_ms
 
-    def backdate(self, name: str, since_ms: int, first_check_ms: int) -> None:
-        """Move the start of the alarm condition for subject `name` back to `since_ms`.
+    def backdate(self, waiting_since_ms: Mapping[str, int], first_check_ms: int) -> None:
+        """Move the starts of waits back to what the property `waiting_since_ms` once returned.
 
-        Does nothing if the condition has been false at any time since the alarm's first check, at `first_check_ms`.
+        This leaves out a part whose condition has been false since the alarm's first check, at `first_check_ms`.
         """
         # Waits are saved in wall time. An alarm that starts before the clock is set can thus only restore them later.
-        subject = self._subjects.get(name)
-        if subject is not None and subject.latest.holds and subject.since_ms <= first_check_ms:
-            subject.since_ms = min(subject.since_ms, since_ms)
+        for part in self._parts():
+            if part.latest.holds and part.since_ms <= first_check_ms:
+                key = _key(part.latest.subject, part.latest.part)
+                part.since_ms = min(part.since_ms, waiting_since_ms.get(key, part.since_ms))
 
     def changes(self, now_ms: int) -> list[Observation]:
         """Return an observation for each subject, such as a stream, whose alarm state has changed since the last call.
 
-        `holds` is true in the observation if the alarm has started to fire, and false if it has stopped.
+        `holds` is true in the observation if one of its parts has started to fire, and false if the last has stopped.
         """
         # `_restored` says since when each subject has met the alarm's condition, as saved before a restart or leader
         # change. Drop old entries, because their subjects (removed members, for example) no longer exist.
@@ -263,44 +298,67 @@ class Evaluator:
             for name, since in self._restored.items()
             if now_ms - since < self._for_ms + FIRINGS_RESET_MS
         }
-        for name, subject in list(self._subjects.items()):
-            latest = subject.latest
-            lasted_ms = now_ms - subject.since_ms
+        for part in self._parts():
+            latest = part.latest
+            lasted_ms = now_ms - part.since_ms
             if latest.holds:
                 # No backlog has followed, so the event's age now counts towards the duration too.
                 if (unchanged_ms := now_ms - latest.at_ms) >= SETTLE_MS:
                     lasted_ms = max(lasted_ms, (latest.held_ms or 0) + latest.age_ms + unchanged_ms)
-                self._fire_if_due(subject, lasted_ms)
-            elif name in self._firing:
-                self._end_if_due(subject, lasted_ms)
+                self._fire_if_due(part, lasted_ms)
+            elif part.is_firing:
+                self._end_if_due(part, lasted_ms)
             elif lasted_ms >= FIRINGS_RESET_MS:
-                del self._subjects[name]
+                self._drop(part)
         changes, self._changes = self._changes, []
         return changes
 
-    def _fire_if_due(self, subject: _Subject, held_ms: int) -> None:
-        latest = subject.latest
-        if not latest.holds or held_ms < self._for_ms or latest.subject in self._firing:
+    def _drop(self, part: _Part) -> None:
+        parts = self._subjects[part.latest.subject]
+        del parts[part.latest.part]
+        if not parts:
+            del self._subjects[part.latest.subject]
+
+    def _fire_if_due(self, part: _Part, held_ms: int) -> None:
+        latest = part.latest
+        if not latest.holds or held_ms < self._for_ms or part.is_firing:
             return
-        if len(self._firing) >= MAX_FIRING:
+        if len(self._firing) >= MAX_FIRING and latest.subject not in self._firing:
             self.overflow.add(latest.subject)
             return
         self.overflow.subjects.pop(latest.subject, None)
         self._firing.add(latest.subject)
-        subject.firings += 1
+        part.is_firing = True
+        part.firings += 1
         if self._of_state:
-            recent = [each for each in subject.fired_ms if latest.at_ms - each < STATE_WINDOW_MS]
-            subject.fired_ms = (*recent, latest.at_ms)[-STATE_INCIDENTS:]
+            recent = [each for each in part.fired_ms if latest.at_ms - each < STATE_WINDOW_MS]
+            part.fired_ms = (*recent, latest.at_ms)[-STATE_INCIDENTS:]
             # The state is not flapping, so its incident gets the first of `RESOLVE_DELAYS_MS`, which is 0.
             if len(recent) < STATE_INCIDENTS:
-                subject.firings = 1
+                part.firings = 1
         self._changes.append(latest)
 
-    def _end_if_due(self, subject: _Subject, false_ms: int) -> None:
+    def _end_if_due(self, part: _Part, false_ms: int) -> None:
         # The slice picks the nth delay for the nth firing, and the last delay for all later ones.
-        if subject.latest.subject in self._firing and false_ms >= RESOLVE_DELAYS_MS[: subject.firings][-1]:
-            self._firing.remove(subject.latest.subject)
-            self._changes.append(subject.latest)
+        if not part.is_firing or false_ms < RESOLVE_DELAYS_MS[: part.firings][-1]:
+            return
+        name = part.latest.subject
+        if len(self.firing_parts(name)) > 1:
+            part.is_firing = False
+        elif not self.holds(name):  # no all-clear is sent while another detector waits to fire
+            part.is_firing = False
+            self._firing.remove(name)
+            self._changes.append(part.latest)
+
+
+def _key(subject: str, part: str) -> str:
+    # No stream id contains NUL.
+    return f"{subject}\0{part}" if part else subject
+
+
+def subject_of(key: str) -> str:
+    """Return the subject for a key of `Evaluator.waiting_since_ms`."""
+    return key.partition("\0")[0]
 
 
 def and_more(subjects: list[str]) -> str:

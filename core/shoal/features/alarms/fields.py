@@ -7,18 +7,18 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from decimal import Decimal
 from enum import Enum
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from shoal.features.alarms.quality import bad_flag
 from shoal.features.alarms.rules import TEXT_CHARACTERS
+from shoal.features.alarms.sensor_names import ID, names_in
 from shoal.model.series.series import FieldPath, field_path, is_null_at, value_at
 from shoal.types import Event, decode_payload
 
-ID: Final = "id"
-"""The field that tells apart the sensors on one topic. It is always watched."""
 CACHE_BYTES: Final = 2_000_000
 # These estimate the memory that one cached event needs, and each of its values.
 _ENTRY_BYTES: Final = 200
-_VALUE_BYTES: Final = 50
+_VALUE_BYTES: Final = 150
 
 
 class Blank(Enum):
@@ -31,6 +31,17 @@ Value = str | float | bool | tuple[()] | Blank | None
 """A field's value in a compact form for caching. The empty tuple stands for objects, arrays and binary data."""
 
 
+class Found(NamedTuple):
+    """A field in one event. `bad_flag` names the field that marks it as bad, and `names` is a hash of `names_in`."""
+
+    value: Value
+    bad_flag: str | None = None
+    names: int | None = None
+
+
+_MISSING: Final = Found(None)
+
+
 class FieldCache:
     """Caches the event fields that alarms check.
 
@@ -41,26 +52,32 @@ class FieldCache:
     def __init__(self) -> None:
         self.reading = asyncio.Lock()
         self._paths: dict[str, FieldPath] = {}
-        self._values: OrderedDict[int, dict[str, Value]] = OrderedDict()
+        self._values: OrderedDict[int, dict[str, Found]] = OrderedDict()
 
     def watch(self, fields: Iterable[str]) -> None:
         """Set the payload fields that alarms check, and clear the cached values."""
         self._paths = {field: field_path(field, "field") for field in fields}
-        self._paths[ID] = field_path(ID, "field")
+        self._paths[ID] = field_path(ID, "field")  # it reveals a radio
         self._values.clear()
 
-    def value(self, event: Event, field: str) -> Value:
-        """Return the value of a watched field, or None if the event lacks that field."""
+    def find(self, event: Event, field: str) -> Found:
+        """Return a watched field. Its value is None if the event lacks that field."""
         values = self._values.get(event.position)
         if values is None:
             # Avoid `event.data`, which would keep the decoded payload in memory.
             data = decode_payload(event.data_raw, event.content_type)
-            found = ((name, _value(data, path)) for name, path in self._paths.items())
-            values = {name: value for name, value in found if value is not None}
+            values = {name: found for name, path in self._paths.items() if (found := _find(data, path))}
             self._values[event.position] = values
             if len(self._values) * (_ENTRY_BYTES + _VALUE_BYTES * len(self._paths)) > CACHE_BYTES:
                 self._values.popitem(last=False)
-        return values.get(field)
+        return values.get(field, _MISSING)
+
+
+def _find(data: Any, path: FieldPath) -> Found | None:
+    if (value := _value(data, path)) is None:
+        return None
+    names = names_in(data, path)
+    return Found(value, bad_flag(data, path), hash((*names.values(),)) if names else None)
 
 
 def _value(data: Any, path: FieldPath) -> Value:

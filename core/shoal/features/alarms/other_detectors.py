@@ -3,14 +3,18 @@
 For example, an alarm on `water_leak` also fires for a leak detector that reports in `state`. What an alarm is for, its
 *hazard*, follows from its condition or from the fields that it watches (`learn`). A detector is *left out* if it is
 hidden or a diagnostic, or if another alarm with a target watches it.
+
+A number is a detector's state if it is 0 or 1. If such a field then sends a *level*, such as 450, only its owner can
+say what that means. This also concerns the alarm's own field, which can be left out from then on.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Container, Iterable, Mapping
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from shoal.base.findings import command
 from shoal.base.wildcard import compile_wildcard
 from shoal.features.alarms.detectors import (
     State,
@@ -25,13 +29,16 @@ from shoal.features.alarms.detectors import (
 )
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, NAMED_SUBJECTS, short
 from shoal.features.alarms.probes import Sources
+from shoal.features.alarms.quality import bad_flag
 from shoal.features.alarms.rules import ValueCondition
 from shoal.features.alarms.state import AlarmState
 from shoal.features.alarms.value_doubts import Unreadable
 from shoal.model.descriptions.index import DescriptionIndex
+from shoal.model.descriptions.types import StreamDescription
 from shoal.model.encoding.names import DEVICE_REPORTS
 from shoal.model.series.field_index import LEAVES
 from shoal.model.series.latest import is_fault
+from shoal.model.series.series import field_path
 from shoal.sensors.home_assistant import described_by
 from shoal.sensors.namesakes import namesakes_of
 from shoal.sensors.shown import ShownField, shown_value
@@ -51,12 +58,15 @@ class Detected(NamedTuple):
 
     A field that is left out, or is no longer a detector, is not `is_watched`. Its `words` say why, and it is not
     alarming, so that its incident ends. If it has merely lost its description, and is still on, that is not known.
+
+    A level `keeps_state`, as does such a field: the detector counts as alarming if it did so before.
     """
 
     state: State
     words: str
     is_alarming: bool | None
     is_watched: bool = True
+    keeps_state: bool = False
 
 
 class OtherDetectors:
@@ -76,7 +86,12 @@ class OtherDetectors:
         self._index = DescriptionIndex((), {})
         self._alarms: Mapping[str, ValueCondition] = {}
         self._changed: set[str] = set()
-        self._fields = {stream_id: {*names} for stream_id, names in state.alarming.items()}
+        self.levels = {**state.levels}
+        """The detectors that have sent a level, by their streams."""
+        self._fields = {
+            stream_id: {*state.alarming.get(stream_id, ()), *state.levels.get(stream_id, ())}
+            for stream_id in state.alarming | state.levels
+        }
         """The fields of each stream that are or were detectors of the alarm's hazards, even if they are left out."""
         self._unjudged: dict[tuple[str, str], Unreadable] = {}
         """The detectors whose latest state has no known meaning, by their streams and fields."""
@@ -115,11 +130,16 @@ class OtherDetectors:
     def take_changed(self) -> set[str]:
         """Return the streams that may have gained or lost a detector since the last call, and must be read again."""
         changed, self._changed = self._changed, set()
-        self.forget_doubts(changed)
+        self._forget_doubts(changed)
         return changed
 
-    def forget_doubts(self, stream_ids: Container[str]) -> None:
-        """Forget the unknown states of these streams."""
+    def forget(self, stream_id: str) -> None:
+        """Forget what a deleted stream has shown."""
+        self._forget_doubts([stream_id])
+        self._fields.pop(stream_id, None)
+        self.levels.pop(stream_id, None)
+
+    def _forget_doubts(self, stream_ids: Container[str]) -> None:
         self._unjudged = {key: each for key, each in self._unjudged.items() if key[0] not in stream_ids}
 
     def fields_of(self, stream_id: str) -> frozenset[str]:
@@ -151,24 +171,42 @@ class OtherDetectors:
                     self._shown.clear()
                 self._shown[key] = shown_value(stream_id, reading, said, override, data)
             field = self._shown[key]
-            if self._is_other(field) and len(known) < LEAVES:
+            if field.hazard in self.hazards and len(known) < LEAVES:
                 known.add(name)
-            if name in known and (self._is_other(field) or name not in self._names):
-                found[name] = self._detected(stream_id, field, state, is_described=bool(said.fields))
+            if name in known and (detected := self._detected(stream_id, field, state, said, data)):
+                found[name] = detected
         if known and len(self._fields) < MAX_SUBJECTS:
             self._fields[stream_id] = known
         return found
 
-    def _detected(self, stream_id: str, field: ShownField, state: State, *, is_described: bool) -> Detected:
-        word = short(word_for(field, state))
-        why = self._why_left_out(stream_id, field)
-        if not (why or field.hazard in self.hazards or is_fault(state)):
-            if not is_described and stored_text(state).lower() in _ON:
-                return Detected(state, word, is_alarming=None, is_watched=False)
-            why = f"{word}, which is no detector's state"
+    def _detected(
+        self, stream_id: str, field: ShownField, state: State, said: StreamDescription, data: Any
+    ) -> Detected | None:
+        """Judge the state of a present or former detector. Return None to leave that to the alarm's condition."""
+        levels = self.levels.get(stream_id, ())
+        is_level = isinstance(state, float) and state not in {0, 1} and is_alarming(field, state) is None
+        if is_level and field.field not in levels and (levels or len(self.levels) < MAX_FIRING):
+            levels = self.levels[stream_id] = (*levels, field.field)
+        is_own = field.field in self._names and not self._is_other(field)
+        why = None if is_own and field.field not in levels else self._why_left_out(stream_id, field)
         if why:
             return Detected(state, why, is_alarming=False, is_watched=False)
-        return Detected(state, word, is_alarming(field, state))
+        if is_level:
+            return Detected(state, f"{state:.15g}", is_alarming=None, keeps_state=True)
+        return None if is_own else self._state(field, state, said, data)
+
+    def _state(self, field: ShownField, state: State, said: StreamDescription, data: Any) -> Detected:
+        word = short(word_for(field, state))
+        alarming = is_alarming(field, state)
+        if not (field.hazard in self.hazards or is_fault(state)):
+            if not said.fields and stored_text(state).lower() in _ON:
+                return Detected(state, word, is_alarming=None, is_watched=False, keeps_state=True)
+            return Detected(
+                state, f"{word}, which is no detector's state", is_alarming=False, is_watched=False
+            )
+        if not alarming and (flag := bad_flag(data, field_path(field.field, "field"))):
+            return Detected(state, f"{word}, with a bad {flag}", is_alarming=None)
+        return Detected(state, word, alarming)
 
     def includes(self, stream_id: str, field: ShownField) -> bool:
         """Return whether a field is one of these detectors, and is not left out."""
@@ -183,9 +221,13 @@ class OtherDetectors:
     def _why_left_out(self, stream_id: str, field: ShownField) -> str | None:
         if self.is_hidden(stream_id, field.field):
             return HIDDEN
-        if other := next(
-            (name for name, each in self._alarms.items() if watches(each, stream_id, field)), None
-        ):
+        sends_levels = field.field in self.levels.get(stream_id, ())
+        others = (
+            name
+            for name, each in self._alarms.items()
+            if watches(each, stream_id, field, sends_levels=sends_levels)
+        )
+        if other := next(others, None):
             return f"now watched by the alarm {short(other)}"
         # Some devices call their detectors diagnostics. So an announced class wins, unless an admin has overruled it.
         said, override = self._index.layers(stream_id)
@@ -214,8 +256,17 @@ class OtherDetectors:
 
     def warning(self, lost: Collection[str]) -> tuple[str, str] | None:
         """Name the detectors whose states have no known meaning, unless they are `lost`. Return that and a remedy."""
-        states = sorted(each.problem for key, each in self._unjudged.items() if key[0] not in lost)
-        if not states:
+        unjudged = {key: each.problem for key, each in self._unjudged.items() if key[0] not in lost}
+        if not (states := sorted(unjudged.values())):
             return None
+        levels = [key for key in sorted(unjudged) if key[1] in self.levels.get(key[0], ())]
+        remedy = self._remedy_for_level(*levels[0]) if levels else _REMEDY
         more = f", and {len(states) - NAMED_SUBJECTS:,} more" if len(states) > NAMED_SUBJECTS else ""
-        return f"cannot tell whether it means danger that {', '.join(states[:NAMED_SUBJECTS])}{more}", _REMEDY
+        return f"cannot tell whether it means danger that {', '.join(states[:NAMED_SUBJECTS])}{more}", remedy
+
+    def _remedy_for_level(self, stream_id: str, field: str) -> str:
+        options = ("--stream", stream_id, "--field", field, "--above", "LIMIT")
+        return (
+            f"give this level a limit with {command(self._store.name, 'alarm', 'set', 'NAME', 'value', *options)}, or "
+            "exclude the field by marking it as a diagnostic, with Edit in its tile on the page"
+        )

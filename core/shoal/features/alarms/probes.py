@@ -1,6 +1,6 @@
 """Probes: each checks one alarm's condition, and reports the streams, nodes or subscriptions that meet it.
 
-The probes that read events are in `silence_probe` and `value_probe`.
+The probes that read events are in `silence_probe`, `value_probe` and `unchanged_probe`.
 
 The leader calls `poll` every `interval_s`. A probe only observes whether the condition *holds* for each subject. Its
 `Evaluator` decides when a subject begins and ceases to fire, and the time in between is an *incident*. A probe
@@ -141,12 +141,8 @@ class Probe(ABC, Generic[C]):
         self._stored_since_us = dict(state.pending)
         """The saved wall time since which each subject has met the condition without firing."""
         self._stored_since_ms = self._stored_waits()
-        # A condition with `equals` watches a state, such as an open door, and not a limit. `state.overflow` counts the
-        # firing subjects for which `state.firing` has no room.
-        of_state = isinstance(condition, ValueCondition) and condition.equals is not None
-        self.evaluator = Evaluator(
-            state.rule.for_ms, state.firing, self._stored_since_ms, state.overflow, of_state=of_state
-        )
+        # `state.overflow` counts the firing subjects for which `state.firing` has no room.
+        self.evaluator = Evaluator(state.rule.for_ms, state.firing, self._stored_since_ms, state.overflow)
 
     @property
     def waiting_since_ms(self) -> dict[str, int]:
@@ -156,13 +152,17 @@ class Probe(ABC, Generic[C]):
         """
         return self.evaluator.waiting_since_ms
 
+    @property
+    def full(self) -> bool:
+        """Whether the alarm follows as many subjects as it can, and ignores new ones."""
+        return self.evaluator.full
+
     def backdate(self, first_check_ms: int) -> None:
         """Restore from saved timestamps how long each alarm condition has held. Call this once the clock is set.
 
         Only conditions that have held since the alarm's first check, at `first_check_ms`, are affected.
         """
-        for name, since_ms in self._stored_waits().items():
-            self.evaluator.backdate(name, since_ms, first_check_ms)
+        self.evaluator.backdate(self._stored_waits(), first_check_ms)
 
     def _stored_waits(self) -> dict[str, int]:
         # A *wait* is how long a subject has met the condition without firing. Its start is saved as wall time,

@@ -18,6 +18,7 @@ from shoal.model.machine.feature_levels import (
     PROBLEM_ALARMS,
     REMINDERS_AND_MUTES,
     SEPARATE_ALARMS,
+    UNCHANGED_ALARMS,
     require_level,
 )
 from shoal.model.series.series import field_path, number_in
@@ -100,6 +101,14 @@ class ValueCondition(_Condition, frozen=True, tag="value"):
         return self.equals is None or isinstance(value, str) or number_in(self.equals) is not None
 
 
+class UnchangedCondition(_Condition, frozen=True, tag="unchanged"):
+    """The `field` of a stream keeps one value. Each stream that matches is checked separately."""
+
+    field: str
+    stream: str | None = None
+    types: Annotated[tuple[str, ...], Meta(max_length=MAX_TYPES)] = ()
+
+
 class DiskCondition(_Condition, frozen=True, tag="disk"):
     """More than `above` percent of a board's disk is used."""
 
@@ -123,8 +132,9 @@ class ProblemCondition(_Condition, frozen=True, tag="problem"):
     warnings: bool = False
 
 
+FieldCondition = ValueCondition | UnchangedCondition
 AlarmCondition = (
-    SilentCondition | ValueCondition | DiskCondition | LagCondition | AwayCondition | ProblemCondition
+    SilentCondition | FieldCondition | DiskCondition | LagCondition | AwayCondition | ProblemCondition
 )
 
 
@@ -170,7 +180,7 @@ def at_level_2(condition: AlarmCondition) -> AlarmCondition:
             return msgspec.structs.replace(condition, types=())
         case ValueCondition():
             return msgspec.structs.replace(condition, equals=None)
-        case ProblemCondition():
+        case ProblemCondition() | UnchangedCondition():
             # Nodes refuse this stand-in, so an old client that saves it again cannot replace the real condition.
             return ValueCondition("")
         case _:
@@ -186,6 +196,8 @@ def check_level(condition: AlarmCondition, level: int) -> None:
     """Raise InvalidRequest, with upgrade advice, if feature level `level` is too low for `condition`."""
     if isinstance(condition, ProblemCondition):
         require_level(level, PROBLEM_ALARMS, "an alarm of the kind problem", pointer="/condition/kind")
+    elif isinstance(condition, UnchangedCondition):
+        require_level(level, UNCHANGED_ALARMS, "an alarm of the kind unchanged", pointer="/condition/kind")
     elif at_level_2(condition) != condition:
         field = "equals" if isinstance(condition, ValueCondition) else "types"
         require_level(level, SEPARATE_ALARMS, f"an alarm with {field}", pointer=f"/condition/{field}")
@@ -231,6 +243,11 @@ def check_rule(rule: AlarmRule, former_targets: Sequence[str], limits: Limits) -
                 raise InvalidRequest("set `for_ms` to how long a stream may be silent", pointer="/for_ms")
         case ValueCondition() as condition:
             _check_value(condition, limits)
+        case UnchangedCondition(field, stream, types):
+            field_path(field, "/condition/field")
+            _check_selection(stream, types, limits)
+            if not rule.for_ms:
+                raise InvalidRequest("set `for_ms` to how long a field may keep one value", pointer="/for_ms")
         case LagCondition(subscription):
             check_text(subscription, limits.subscription_name_bytes, "/condition/subscription")
     if rule.notify == NOBODY:
@@ -309,6 +326,11 @@ def _check_value(condition: ValueCondition, limits: Limits) -> None:
         )
 
 
+def _watched(field: str, stream: str | None, types: Sequence[str]) -> str:
+    of_type = f" of {' or '.join(types)} events" if types else ""
+    return f"{field}{of_type} in {stream or 'any stream'}"
+
+
 def describe(rule: AlarmRule) -> str:
     """Describe the rule in one sentence."""
     match rule.condition:
@@ -318,8 +340,9 @@ def describe(rule: AlarmRule) -> str:
             sides = (("above", above), ("below", below))
             bounds = " or ".join(f"{side} {bound:.15g}" for side, bound in sides if bound is not None)
             bounds = bounds if equals is None else f'"{equals}"'
-            of_type = f" of {' or '.join(types)} events" if types else ""
-            what = f"{field}{of_type} in {stream or 'any stream'} is {bounds}"
+            what = f"{_watched(field, stream, types)} is {bounds}"
+        case UnchangedCondition(field, stream, types):
+            what = f"{_watched(field, stream, types)} keeps one value"
         case DiskCondition(percent):
             what = f"the disk of a board is more than {percent:g} % full"
         case LagCondition(subscription, events):

@@ -2,8 +2,8 @@
 
 - A *check* polls the alarm's probe, and records which subjects (streams or nodes) begin or cease to fire.
 - The *scan* is the probe's first pass over all subjects. It can take several checks.
-- A *survey* looks for sensors that are silent or low on battery. Only a `value` alarm has that third task. It starts
-  with a survey, then scans, and counts as checked after another survey, which covers what the scan has found.
+- A *survey* looks for sensors that are silent or low on battery. Only an alarm on a field has that third task. It
+  starts with a survey, then scans, and counts as checked after another survey, which covers what the scan has found.
 """
 
 # The *probe* reads what one kind of condition is about, and its *evaluator* decides which subjects fire. Up to
@@ -47,12 +47,14 @@ from shoal.features.alarms.rules import (
     LagCondition,
     ProblemCondition,
     SilentCondition,
+    UnchangedCondition,
     ValueCondition,
     describe,
 )
 from shoal.features.alarms.schedule import Schedule
 from shoal.features.alarms.silence_probe import PAUSE_FACTOR, SilenceProbe
 from shoal.features.alarms.state import MAX_WAITING, WHOLE_ALARM, AlarmState, Incident, Notice, StoredMute
+from shoal.features.alarms.unchanged_probe import UnchangedProbe
 from shoal.features.alarms.value_probe import ValueProbe
 from shoal.features.alarms.views import (
     Alarm,
@@ -86,6 +88,7 @@ The actual delay is this value or a tenth of the alarm's `for_ms`, whichever is 
 _PROBES: Final[dict[type, Callable[[Any, AlarmState, Sources], Probe[Any]]]] = {
     SilentCondition: SilenceProbe,
     ValueCondition: ValueProbe,
+    UnchangedCondition: UnchangedProbe,
     DiskCondition: DiskProbe,
     LagCondition: LagProbe,
     AwayCondition: AwayProbe,
@@ -219,9 +222,9 @@ class RunningAlarm:
 
     def findings(self) -> list[Finding]:
         """Say if the alarm fires, cannot notify, or may fail to fire."""
-        misses_values = (
-            self._error is not None or self._survey_error is not None or self._probe.evaluator.full
-        )
+        has_failed = self._error is not None or self._survey_error is not None
+        mixes_sensors = self._sensors is not None and self._sensors.shared.concern_input
+        misses_values = has_failed or mixes_sensors or self._probe.full
         losses = self._sensors.losses() if self._sensors else {}
         # A lost sensor already explains why the alarm has no value.
         is_explained = isinstance(self._probe, ValueProbe) and self._probe.is_explained_by(losses)
@@ -258,12 +261,12 @@ class RunningAlarm:
             return f"cannot be evaluated: {self._error}"
         if self._first_check_ms is None:
             return "has not been evaluated yet"
-        if self._probe.evaluator.full:
+        if self._probe.full:
             return f"follows {MAX_SUBJECTS:,} streams and ignores the rest: narrow the stream pattern"
         if self._survey_error is not None:
             return f"cannot tell whether its sensors still report: {self._survey_error}"
         # These warn of several sensors in one stream, whose readings would end each other's incidents.
-        mixed = (self._sensors.mixed_types(), self._sensors.mixed_ids()) if self._sensors else ()
+        mixed = (self._sensors.mixed_types(), self._sensors.shared.warning()) if self._sensors else ()
         return "; ".join(filter(None, (self._probe.warning, *mixed))) or None
 
     async def until_checked(self) -> None:
@@ -288,6 +291,8 @@ class RunningAlarm:
             state.announced = ()
             state.hazards = ()
             state.alarming = {}
+            state.levels = {}
+            state.runs = {}
             state.silent = self._sensors.silent(rule.condition) if self._sensors else {}
             state.past = ()  # old incidents must not appear in charts of the new condition
         return state
@@ -391,7 +396,7 @@ class RunningAlarm:
         state = self.state
         deletes_before_poll = self._store.deletes
         await probe.poll()
-        if isinstance(state.rule.condition, ValueCondition):
+        if isinstance(probe, ValueProbe):
             self._note_deletes(deletes_before_poll)
         now_ms = self._clock.monotonic_ms()
         if self._first_check_ms is None:
@@ -406,11 +411,8 @@ class RunningAlarm:
         self._report_overflow(now_ms)
         if self._sensors is not None:
             self._store_survey(self._sensors)
-        if isinstance(probe, ValueProbe):
-            known = probe.sensors.detectors.learnt, probe.alarming(state.firing)
-            if known != (state.hazards, state.alarming):
-                state.hazards, state.alarming = known
-                self._changed()
+        if isinstance(probe, ValueProbe) and probe.keep(state):
+            self._changed()
         if self._stores_waits():
             self._store_waits(now_ms)
 

@@ -65,6 +65,13 @@ class LowBattery(msgspec.Struct, frozen=True):
     fine_since_us: int | None = None
 
 
+class Run(msgspec.Struct, frozen=True, array_like=True):
+    """A hash of the value that a field keeps, and the time of the first reading with that value."""
+
+    value: int
+    since_us: int
+
+
 class AlarmState(msgspec.Struct, omit_defaults=True):
     """The stored state of one alarm.
 
@@ -84,9 +91,11 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     - `mutes`: the mutes by their subjects.
     - `hazards`: what a value alarm is for, as far as only its sensors have revealed that.
     - `alarming`: the fields for which an alarm for a hazard is firing, by their streams.
+    - `levels`: the fields that have been such an alarm's detectors, and have then sent a level, by their streams.
+    - `runs`: since when the streams of an `unchanged` alarm have kept their values.
 
-    Earlier releases ignore `groups`, `announced`, `silent`, `untold`, `due`, `low_batteries`, `hazards` and `alarming`.
-    `told_us` and `mutes` need feature level 8.
+    Earlier releases ignore `groups`, `announced`, `silent`, `untold`, `due`, `low_batteries`, `hazards`, `alarming` and
+    `levels`. `told_us` and `mutes` need feature level 8, and `runs` level 9.
     `pending`, `overflow` and `past` are stored only at feature level 3 or higher.
     """
 
@@ -112,6 +121,8 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     mutes: dict[str, StoredMute] = {}
     hazards: tuple[str, ...] = ()
     alarming: dict[str, tuple[str, ...]] = {}
+    levels: dict[str, tuple[str, ...]] = {}
+    runs: dict[str, Run] = {}
 
     @property
     def subjects(self) -> list[str]:
@@ -143,12 +154,12 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
 
     def record(self, notice: Notice, version: int | None = None) -> None:
         """Record that the alarm started or stopped firing for a subject, such as a stream or a node, and notify."""
-        if notice.state == "firing":
-            self.firing[notice.subject] = Incident(notice.time, notice.message, version, notice.remedy)
-            self.untold.add(notice.subject)
-        else:
+        if notice.state != "firing":
             ended = PastIncident(notice.subject, self.firing.pop(notice.subject).since, notice.time)
             self.past = (*self.past, ended)[-MAX_PAST:]
+        elif notice.subject not in self.firing:  # a further detector of a stream joins its incident
+            self.firing[notice.subject] = Incident(notice.time, notice.message, version, notice.remedy)
+            self.untold.add(notice.subject)
         self._notify(notice)
 
     def record_overflow(self, notice: Notice, subjects: int) -> None:

@@ -15,6 +15,7 @@ from shoal.errors import InvalidRequest, NotFound
 from shoal.features.alarms.fields import FieldCache
 from shoal.features.alarms.rules import (
     AlarmRule,
+    FieldCondition,
     MuteRule,
     ProblemCondition,
     ValueCondition,
@@ -288,7 +289,7 @@ class StoreAlarms:
         schedule = former.schedule if former else Schedule(self._clock)
         alarm = self._alarms[name] = RunningAlarm(name, state, context, schedule)
         conditions = (each.state.rule.condition for each in self._alarms.values())
-        self._fields.watch(each.field for each in conditions if isinstance(each, ValueCondition))
+        self._fields.watch(each.field for each in conditions if isinstance(each, FieldCondition))
         if not self._closed:
             self._tasks[name] = asyncio.create_task(alarm.run())
             self._tasks[name].add_done_callback(self._ended)

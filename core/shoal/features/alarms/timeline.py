@@ -27,12 +27,16 @@ KEPT_TIMES: Final = 16
 
 
 class Reading(NamedTuple):
-    """An event's time, and whether the event meets the alarm's condition. Sorts by time, then by position."""
+    """An event's time, and whether the event meets the alarm's condition. Sorts by time, then by position.
+
+    Only an `unchanged` alarm sets `value`, a hash of the field's value. Another value interrupts its condition.
+    """
 
     time_us: int
     position: int
     holds: bool
     message: str = ""
+    value: int | None = None
 
 
 def time_of(event: Event, now: WallReading) -> int:
@@ -102,8 +106,11 @@ class Timeline:
         """
         is_latest = self.latest is None or reading > self.latest
         if is_latest:
+            if self.latest is not None and self.latest.value != reading.value:
+                self.cleared_us = self.latest.time_us
+                self._holding_us = []
             self.latest = reading
-        if not reading.holds:
+        if not reading.holds or (self.latest is not None and self.latest.value != reading.value):
             self.cleared_us = max(self.cleared_us, reading.time_us)
             self._holding_us = [] if is_latest else [t for t in self._holding_us if t >= reading.time_us]
         elif is_latest or reading.time_us > self.cleared_us:

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, short
-from shoal.features.alarms.fields import Blank, Value
+from shoal.features.alarms.fields import Blank, Found, Value
 
 LATE_WARNING_MS: Final = 600_000
 """Warn once a stream's readings have arrived out of order for this long. A device clock reset can cause that."""
@@ -95,6 +95,12 @@ class Doubts:
                 ALL_STREAMS,
             )
         return "has seen no value: no event matches yet", None
+
+
+def why_unusable(found: Found) -> str:
+    """Return the end of a sentence that says why a value does not count, although it can be compared."""
+    why = f"with a bad {found.bad_flag}" if found.bad_flag else "which is not usable"
+    return f"is {short(str(found.value))}, {why}: check the sensor"
 
 
 def why_incomparable(value: Value) -> str:

@@ -7,7 +7,7 @@
   The *scan* reads those when the probe starts, a part in each poll.
 
 Readings can arrive out of order, so each passes through its field's `Timeline`, and only the newest is observed. An
-alarm for a hazard may watch several fields of a stream (`OtherDetectors`), which then meets the condition if any does.
+alarm for a hazard may watch several fields of a stream (`OtherDetectors`), each of which is a part of that subject.
 """
 
 # A sensor is *retired* if it has stopped reporting, and is either hidden by an admin or continued by another watched
@@ -18,21 +18,29 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Final
 
+from shoal.base.clock import WallReading
 from shoal.features.alarms.detectors import is_unknown_state, names_of
-from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, Observation, short
+from shoal.features.alarms.evaluation import (
+    MAX_FIRING,
+    MAX_SUBJECTS,
+    Evaluator,
+    Observation,
+    short,
+    subject_of,
+)
 from shoal.features.alarms.event_probes import PAGE, REPLAYED_EVENTS, EventProbe
-from shoal.features.alarms.fields import Value
+from shoal.features.alarms.fields import Found
 from shoal.features.alarms.other_detectors import HIDDEN, Detected
 from shoal.features.alarms.probes import Sources
 from shoal.features.alarms.rules import ValueCondition
 from shoal.features.alarms.state import AlarmState
 from shoal.features.alarms.timeline import Reading, Timeline, age_ms, time_of
-from shoal.features.alarms.value_doubts import ALL_STREAMS, Doubts, why_incomparable
-from shoal.features.alarms.watched_sensors import WatchedSensors
-from shoal.features.alarms.wording import judge, mismatch, unannounced
+from shoal.features.alarms.value_doubts import ALL_STREAMS, Doubts, why_incomparable, why_unusable
+from shoal.features.alarms.watched_sensors import Order, WatchedSensors
+from shoal.features.alarms.wording import Wording, judge, mismatch, unannounced
 from shoal.model.time.timestamps import EARLIEST_US
 from shoal.types import Event
 
@@ -44,7 +52,7 @@ If the alarm names the stream explicitly, the larger limit `REPLAYED_EVENTS` app
 SCAN_COST: Final = 5_000
 """The work budget of one poll for scanning streams. The unit is the cost of decoding one event."""
 
-Values = dict[str, Value | Detected]
+Values = dict[str, Found | Detected]
 """What an event has in the watched fields, by their names."""
 Timelines = defaultdict[str, Timeline]
 """The timelines of a stream's watched fields, by their names."""
@@ -60,22 +68,29 @@ class ValueProbe(EventProbe[ValueCondition]):
         self.sensors = WatchedSensors(condition, state, sources)
         self._detectors = self.sensors.detectors
         self._names = names_of(condition)
+        parts = {stream_id: [*map(self._part, names)] for stream_id, names in state.alarming.items()}
+        # A condition with `equals` watches a state, such as an open door, and not a limit.
+        self.evaluator = Evaluator(
+            self._for_ms,
+            state.firing,
+            self._stored_since_ms,
+            state.overflow,
+            of_state=condition.equals is not None,
+            parts=parts,
+        )
+        self._incidents = state.firing
+        self._with_fields = {*state.alarming}
+        """The streams whose inherited incidents name their detectors, which earlier releases did not always store."""
         self._timelines: dict[str, Timelines] = {}
         """A cache. Any entry may be dropped, because the stream's events can rebuild it."""
-        self._alarming = {
-            stream_id: dict.fromkeys(names, state.firing[stream_id].message)
-            for stream_id, names in state.alarming.items()
-            if stream_id in state.firing
-        }
-        """For a hazard, the fields that meet the condition, with their messages. Their events may have been removed."""
-        self._withheld: dict[str, Observation] = {}
-        """The last readings of streams that meet the condition, but may be retired. They count if that changes."""
+        self._withheld: dict[str, dict[str, Observation]] = {}
+        """The last readings of streams that may be retired, if they meet the condition. They count if that changes."""
         self._deletes: int | None = None
         """The store's count of deletions at the last poll. While it is the same, all known streams still exist."""
 
         self.scanning = True
         """Whether the scan has streams left. If not, `_unscanned` is empty, and `_scan_after` is None."""
-        self._unscanned = [*state.firing, *state.pending]
+        self._unscanned = [*state.runs, *state.firing, *map(subject_of, state.pending)]
         """The streams that the scan reads next, from the end. It begins with those that met the condition before."""
         self._scan_after: str | None = ""
         """The stream id after which the list of all streams continues, or None after its last page."""
@@ -134,11 +149,15 @@ class ValueProbe(EventProbe[ValueCondition]):
         for stream_id in self.evaluator.holding:
             if (why := self.sensors.why_retired(stream_id)) is not None:
                 last = self.evaluator.forget(stream_id, f"{await self._title(stream_id)} {why}")
-                if last is not None and last.message:
-                    self._withheld[stream_id] = last
+                if observed := {each.part: each for each in last if each.message}:
+                    self._withheld[stream_id] = observed
         for stream_id in [*self._withheld]:
             if not self.sensors.may_be_retired(stream_id, scanning=self.scanning):
-                self.evaluator.observe(self._withheld.pop(stream_id))
+                self._resume(stream_id)
+
+    def _resume(self, stream_id: str) -> None:
+        for observation in self._withheld.pop(stream_id, {}).values():
+            self.evaluator.observe(observation)
 
     async def _search_for_text(self, stream_id: str) -> None:
         """End the warning about an unknown state if the stream has been in that state before."""
@@ -150,7 +169,7 @@ class ValueProbe(EventProbe[ValueCondition]):
             """Return `EARLIEST_US` to read further back, or None to stop."""
             nonlocal remaining
             remaining -= 1
-            value = self._fields.value(event, self._condition.field)
+            value = self._fields.find(event, self._condition.field).value
             if isinstance(value, str) and value == self._condition.equals:
                 self._doubts.mismatch = None
             return EARLIEST_US if remaining and self._doubts.mismatch else None
@@ -161,19 +180,27 @@ class ValueProbe(EventProbe[ValueCondition]):
     async def _forget_deleted_streams(self) -> None:
         # A stream may have been deleted and recreated, so rebuild its timeline when needed.
         self._timelines.clear()
+        for stream_id in filter(None, self._remembered()):
+            if not await self._store.streams.exists(stream_id, consistency="local"):
+                self._forget(stream_id)
+
+    def _remembered(self) -> set[str]:
         doubtful = self._doubts.stream_ids() | self._detectors.unjudged_streams()
-        for stream_id in filter(None, {*self.evaluator.holding, *self._withheld, *self._alarming, *doubtful}):
-            if await self._store.streams.exists(stream_id, consistency="local"):
-                continue
-            self._observe_now(stream_id, "was deleted", holds=False)
-            self._withheld.pop(stream_id, None)
-            if stream_id == self._doubts.stream_with_value:
-                # This stream was the proof that the field exists, so scan for another.
-                self._scan_after = ""
-                self.scanning = True
-            self._doubts.forget(stream_id)
-            self._detectors.forget_doubts([stream_id])
-            self._alarming.pop(stream_id, None)
+        return {*self.evaluator.holding, *self._withheld, *self._detectors.levels, *doubtful}
+
+    def _forget(self, stream_id: str) -> None:
+        for part in self.evaluator.active(stream_id):
+            message = f"{short(stream_id)} was deleted"
+            self.evaluator.observe(
+                Observation(stream_id, holds=False, message=message, at_ms=self._now_ms(), part=part)
+            )
+        self._withheld.pop(stream_id, None)
+        if stream_id == self._doubts.stream_with_value:
+            # This stream was the proof that the field exists, so scan for another.
+            self._scan_after = ""
+            self.scanning = True
+        self._doubts.forget(stream_id)
+        self._detectors.forget(stream_id)
 
     async def _continue_scan(self) -> None:
         """Scan streams until none is left, or this poll's reads have added up to `SCAN_COST`."""
@@ -251,46 +278,44 @@ class ValueProbe(EventProbe[ValueCondition]):
             return {}
         self._doubts.has_events = True
         states = self._detectors.states_in(event)
-        own = (
-            None
-            if states and states.keys() & self._names
-            else self._fields.value(event, self._condition.field)
-        )
+        is_detected = states and states.keys() & self._names
+        own = Found(None) if is_detected else self._fields.find(event, self._condition.field)
         # The empty tuple stands for an object or an array.
-        has_own_field = own not in {None, ()}
+        has_own_field = own.value not in {None, ()}
         judged = states and [
             name for name, each in states.items() if each.is_watched and each.is_alarming is not None
         ]
         if has_own_field or judged:
-            self.sensors.add(event, judged, has_own_field=has_own_field)
+            self.sensors.add(event, judged, own if has_own_field else None)
         self.sensors.heard(event.stream_id)
-        return {**states} if own is None else {self._names[0]: own, **states}
+        return {**states} if own.value is None else {self._names[0]: own, **states}
 
     async def _rebuild_timelines(self, stream_id: str, start: int | None) -> None:
         """Rebuild the record of how long a stream has met the alarm's condition, by reading its past events.
 
         Events after `self.position` are ignored. Only the latest reading is passed on for evaluation.
         """
-        known = self._detectors.fields_of(stream_id)
         timelines, ages_ms = await self._read_timelines(stream_id, start)
-        if any(timelines[name].since_us is not None for name in self._detectors.fields_of(stream_id) - known):
-            # The read has passed over the newer values of this field, which may show that it is no detector.
-            timelines, ages_ms = await self._read_timelines(stream_id, start)
-        before = self._alarming.get(stream_id, {})
-        for name in before.keys() - ages_ms.keys():
+        active = self._active(stream_id)
+        for name in active.keys() - ages_ms.keys() if self._detectors.hazards else ():
             # Its event was removed, or lies too far back. Another field's all-clear must not end its incident.
-            is_hidden = self._detectors.is_hidden(stream_id, name)
-            message = f"{await self._title(stream_id)} is {HIDDEN}" if is_hidden else before[name]
-            timelines[name].add(Reading(EARLIEST_US, 0, not is_hidden, message))
+            if self._detectors.is_hidden(stream_id, name):
+                timelines[name].add(
+                    Reading(
+                        EARLIEST_US, 0, holds=False, message=f"{await self._title(stream_id)} is {HIDDEN}"
+                    )
+                )
+            elif name == self._names[0] and stream_id not in self._with_fields and not active[name].message:
+                # The inherited incident may be that of any detector, so those that were found decide.
+                for _, reading in _holding_first(timelines, ages_ms)[:1]:
+                    timelines[name].add(reading._replace(holds=False))
         self._cache_timelines(stream_id, timelines)
-        self._note_alarming(stream_id, timelines)
-        name = _deciding(timelines, next(iter(before or ages_ms), ""))
-        if name and (reading := timelines[name].latest) is not None:
+        for name, reading in _holding_first(timelines, timelines):
             if timelines[name].cleared_us > EARLIEST_US:
                 # A normal reading was found, so the events say how long the condition has held, not the saved state.
-                self.evaluator.move_wait(stream_id, 0)
+                self.evaluator.move_wait(stream_id, 0, self._part(name))
             held_ms = timelines[name].held_ms(reading.time_us)
-            self._observe(stream_id, reading, held_ms, ages_ms.get(name, 0), is_past=True)
+            self._observe(stream_id, name, reading, (held_ms, ages_ms.get(name, 0)), is_past=True)
 
     async def _read_timelines(self, stream_id: str, start: int | None) -> tuple[Timelines, dict[str, int]]:
         """Read a stream backward. Return its timelines, and the age of each field's latest reading, if it has one."""
@@ -300,31 +325,42 @@ class ValueProbe(EventProbe[ValueCondition]):
         remaining = REPLAYED_EVENTS if stream_id in self._searched_deeply else SEARCHED_EVENTS
         # Until the scan has seen a stream, any older event may have a further detector.
         for_detectors = SEARCHED_EVENTS if self.scanning and self._detectors.hazards else 0
-        alarming = self._alarming.get(stream_id, {})
+        alarming = self._active(stream_id)
+        known: frozenset[str] | None = None  # the detectors as of the newest event
 
         def take(event: Event) -> int | None:
             """Add the next older event. Return the time back to which more are needed, or None to give up."""
-            nonlocal remaining, for_detectors
+            nonlocal remaining, for_detectors, known
             if event.position > self.position:
                 return EARLIEST_US
             for name, value in self._values(event).items():
                 reading = self._reading(event, name, value, time_of(event, now), timelines[name])
                 if reading is not None and timelines[name].add(reading):
-                    ages_ms[name] = age_ms(event, now, just_arrived=False)
+                    ages_ms[name] = self._age_ms(event, now, just_arrived=False)
+            known = self._detectors.fields_of(stream_id) if known is None else known
             for_detectors -= 1
             if not ages_ms:
                 remaining -= 1
                 return EARLIEST_US if remaining else None
             if for_detectors > 0:
                 return EARLIEST_US
-            return min(timelines[name].needed_since_us(self._for_ms) for name in (*ages_ms, *alarming))
+            return min(self._needed_since_us(stream_id, timelines[name]) for name in (*ages_ms, *alarming))
 
         await self._read_backward(stream_id, start, take)
+        if known is not None and self._detectors.fields_of(stream_id) > known:
+            # The read has passed over newer values of a field before it knew that field for a detector.
+            return await self._read_timelines(stream_id, start)
         if not remaining:
             # The search has given up without a reading. The sensor may have failed before all these events, so
             # `sensors` is asked to find out whether the stream has ever had the field.
             self.sensors.consider(stream_id)
         return timelines, ages_ms
+
+    def _age_ms(self, event: Event, now: WallReading, *, just_arrived: bool) -> int:
+        return age_ms(event, now, just_arrived=just_arrived)
+
+    def _needed_since_us(self, _stream_id: str, timeline: Timeline) -> int:
+        return timeline.needed_since_us(self._for_ms)
 
     async def _evaluate_event(self, event: Event, values: Values) -> None:
         """Add a new event to its timelines. A late one can only change how long the condition has held."""
@@ -336,8 +372,9 @@ class ValueProbe(EventProbe[ValueCondition]):
         if stream_id not in self._timelines:
             # The past matters only for a duration, for further detectors, or if this event may not be the latest usable
             # reading.
-            is_usable = self._condition.compare(values.get(self._names[0])) is not None
-            has_others = stream_id in self._alarming or (self.scanning and self._detectors.hazards)
+            own = values.get(self._names[0])
+            is_usable = isinstance(own, Found) and self._condition.compare(own.value) is not None
+            has_others = self._detectors.hazards and (self.scanning or self._active(stream_id))
             if event.version and (self._for_ms or has_others or not (live and is_usable)):
                 await self._rebuild_timelines(stream_id, event.version - 1)
             else:
@@ -356,36 +393,46 @@ class ValueProbe(EventProbe[ValueCondition]):
         }
         if not readings:
             return
-        former = _deciding(timelines, next(iter(readings)))
-        held_ms = timelines[former].held_ms(time_us)
-        since_us = timelines[former].since_us
+        before = {name: (timelines[name].held_ms(time_us), timelines[name].since_us) for name in readings}
         # `add` returns whether a reading is the newest of its field.
         newest = [name for name, reading in readings.items() if timelines[name].add(reading)]
-        # If no field meets the condition any more, the all-clear names the one that did.
-        timeline = timelines[_deciding(timelines, former)]
-        self._note_alarming(stream_id, timelines)
-        if (latest := timeline.latest) is not None and newest:
+        for name, reading in _holding_first(timelines, readings):
+            held_ms, since_us = before[name]
+            if name in newest:
+                age = self._age_ms(event, now, just_arrived=self._started)
+                self._observe(stream_id, name, reading, (held_ms, age))
+            elif timelines[name].since_us != since_us:
+                self._move_wait(stream_id, name, reading)
+        if newest:
             self._doubts.late.pop(stream_id, None)
-            self._observe(stream_id, latest, held_ms, age_ms(event, now, just_arrived=self._started))
-            return
-        self._doubts.note_late(stream_id, self._now_ms())
-        if latest is not None and timeline.since_us != since_us:
-            self.evaluator.move_wait(stream_id, timeline.held_ms(latest.time_us))
+        else:
+            self._doubts.note_late(stream_id, self._now_ms())
 
-    def _note_alarming(self, stream_id: str, timelines: Timelines) -> None:
-        if self._detectors.hazards:
-            self._alarming.pop(stream_id, None)
-            found = {
-                name: each.latest.message
-                for name, each in timelines.items()
-                if each.latest and each.latest.holds
-            }
-            if found and len(self._alarming) < MAX_SUBJECTS:
-                self._alarming[stream_id] = found
+    def _move_wait(self, stream_id: str, name: str, latest: Reading) -> None:
+        held_ms = self._timelines[stream_id][name].held_ms(latest.time_us)
+        self.evaluator.move_wait(stream_id, held_ms, self._part(name))
 
-    def alarming(self, stream_ids: Collection[str]) -> dict[str, tuple[str, ...]]:
-        """Return the fields of these streams that report a hazard, which the next leader needs to know."""
-        return {name: (*sorted(self._alarming[name]),) for name in stream_ids if name in self._alarming}
+    def _part(self, name: str) -> str:
+        """Return the evaluator's name for a field."""
+        return "" if name == self._names[0] else name
+
+    def _active(self, stream_id: str) -> dict[str, Observation]:
+        """Return the last observations of a stream's fields that wait, fire or are withheld, by their names."""
+        parts = self.evaluator.active(stream_id) | self._withheld.get(stream_id, {})
+        return {part or self._names[0]: each for part, each in parts.items()}
+
+    def keep(self, state: AlarmState) -> bool:
+        """Put into `state` what the next leader needs to know, and return whether that must be saved now."""
+        firing = state.firing if self._detectors.hazards else ()
+        alarming = {
+            name: tuple(part or self._names[0] for part in self.evaluator.firing_parts(name))
+            for name in firing
+        }
+        before = state.hazards, state.alarming, state.levels
+        state.hazards = self._detectors.learnt
+        state.alarming = alarming
+        state.levels = {**self._detectors.levels}
+        return before != (state.hazards, state.alarming, state.levels)
 
     def _cache_timelines(self, stream_id: str, timelines: Timelines) -> None:
         if len(self._timelines) >= MAX_SUBJECTS:
@@ -393,68 +440,83 @@ class ValueProbe(EventProbe[ValueCondition]):
         self._timelines[stream_id] = timelines
 
     def _observe(
-        self, stream_id: str, reading: Reading, held_ms: int, age: int, *, is_past: bool = False
+        self, stream_id: str, name: str, reading: Reading, times_ms: tuple[int, int], *, is_past: bool = False
     ) -> None:
-        """Pass a reading to the evaluator. One that the scan has found is withheld while its sensor may be retired."""
+        """Pass a field's reading to the evaluator, with how long the condition had held by then, and its age.
+
+        One that the scan has found is withheld while its sensor may be retired.
+        """
+        part = self._part(name)
         observation = Observation(
-            stream_id, reading.holds, reading.message, self._now_ms(), None, held_ms, age
+            stream_id, reading.holds, reading.message, self._now_ms(), None, *times_ms, part=part
         )
-        self._withheld.pop(stream_id, None)
+        self._withheld.get(stream_id, {}).pop(part, None)
+        if not is_past:
+            self._resume(stream_id)
         is_news = is_past and reading.holds and not self.evaluator.holds(stream_id)
         if is_news and self.sensors.may_be_retired(stream_id, scanning=True):
-            self._withheld[stream_id] = observation
+            self._withheld.setdefault(stream_id, {})[part] = observation
         else:
             self.evaluator.observe(observation)
 
     def _reading(
-        self, event: Event, name: str, value: Value | Detected, time_us: int, timeline: Timeline
+        self, event: Event, name: str, found: Found | Detected, time_us: int, timeline: Timeline
     ) -> Reading | None:
-        """Evaluate the condition for `value`, and note any doubt. Return None if the value says nothing about it."""
-        stream_id = event.stream_id
+        """Evaluate the condition for a field, and note any doubt. Return None if its value says nothing about it."""
         order = (time_us, event.position)
         # A reading begins with its time and position, like `order`.
         is_latest = timeline.latest is None or timeline.latest[:2] < order
-        if isinstance(value, Detected):
-            wording = self.sensors.wording(stream_id, event.event_type, value.state, name)
-            message = f"{wording.name} is {value.words}"
-            is_unjudged = value.is_alarming is None and value.is_watched and is_latest
-            self._detectors.note_state(stream_id, name, order, message if is_unjudged else None)
-            if value.is_alarming is None and not value.is_watched:
-                # A detector that vanishes while it is wet may have drowned, so it stays as it was.
-                former = self._alarming.get(stream_id, {}).get(name)
-                return Reading(*order, former is not None, former or message)
-            return None if value.is_alarming is None else Reading(*order, value.is_alarming, message)
-        wording = self.sensors.wording(stream_id, event.event_type, value)
+        if isinstance(found, Detected):
+            return self._detected(event, name, found, order, is_latest=is_latest)
+        wording = self.sensors.wording(event.stream_id, event.event_type, found.value)
+        reading, problem = self._judge(event.stream_id, found, order, wording)
+        self._doubts.note_value(event.stream_id, order, problem if is_latest else None)
+        self._detectors.note_state(event.stream_id, name, order, None)
+        return reading
+
+    def _detected(
+        self, event: Event, name: str, found: Detected, order: Order, *, is_latest: bool
+    ) -> Reading | None:
+        stream_id = event.stream_id
+        message = (
+            f"{self.sensors.wording(stream_id, event.event_type, found.state, name).name} is {found.words}"
+        )
+        is_unjudged = found.is_alarming is None and found.is_watched and is_latest
+        self._detectors.note_state(stream_id, name, order, message if is_unjudged else None)
+        if not found.keeps_state:
+            return None if found.is_alarming is None else Reading(*order, found.is_alarming, message)
+        # Smoke that rises from 1 to 12 has not cleared, and a detector that vanishes while it is wet may have drowned.
+        if (former := self._active(stream_id).get(name)) and not found.is_watched:
+            message = former.message or self._incidents[stream_id].message
+        return Reading(*order, former is not None, message)
+
+    def _judge(
+        self, stream_id: str, found: Found, order: Order, wording: Wording
+    ) -> tuple[Reading | None, str | None]:
+        """Return the reading for a value of the alarm's own field if it counts, and any problem with that value."""
+        value = found.value
         self._detectors.learn(wording.field)
-        # The result is (whether the condition holds, message), or None if the value cannot be compared.
-        compared = judge(self._condition, value, wording)
-        problem = why_incomparable(value) if compared is None else None
-        # A value is unusable if it is blank, a word in place of a number, out of its valid range, or a failure code.
-        is_usable = compared is not None and self.sensors.accept(stream_id, value, time_us, wording)
-        if compared is not None and not compared[0]:
-            # The condition does not hold, but that is doubtful if the sensor has never announced such a state.
-            problem = unannounced(self._condition, value, wording)
-            # An unusable value can begin an incident, but not end one.
-            if not is_usable or is_unknown_state(wording.field, value):
-                compared = None
-                problem = f"is {short(str(value))}, which is not usable: check the sensor"
-        self._doubts.note_value(stream_id, order, problem if is_latest else None)
-        if compared is None:
-            return None
+        if (compared := judge(self._condition, value, wording)) is None:
+            return None, why_incomparable(value)
         holds, message = compared
+        # An unusable value can begin an incident, but not end one.
+        is_usable = self.sensors.accept(stream_id, found, order, wording)
+        if not holds and (not is_usable or is_unknown_state(wording.field, value)):
+            return None, why_unusable(found)
         if self._doubts.mismatch or self._doubts.stream_with_value is None:
             self._doubts.stream_with_value = stream_id
             self._doubts.mismatch = None if holds else mismatch(self._condition, value, wording)
-        return Reading(*order, holds, message)
+        # If the condition does not hold, that is doubtful if the sensor has never announced such a state.
+        return Reading(*order, holds, message), None if holds else unannounced(
+            self._condition, value, wording
+        )
 
     def is_explained_by(self, lost: Collection[str]) -> bool:
         """Return whether the loss of these sensors, given by their stream ids, explains `warning`."""
         return bool(lost) and self._warned_of in {*lost, ALL_STREAMS}
 
 
-def _deciding(timelines: Timelines, otherwise: str) -> str:
-    """Return the field that has met the condition for longest, or `otherwise` if none meets it."""
-    holding = [
-        (since_us, name) for name, each in timelines.items() if (since_us := each.since_us) is not None
-    ]
-    return min(holding)[1] if holding else otherwise
+def _holding_first(timelines: Timelines, names: Iterable[str]) -> list[tuple[str, Reading]]:
+    """Return the latest readings of these fields, so ordered that one detector's end cannot precede another's start."""
+    latest = [(name, reading) for name in names if (reading := timelines[name].latest)]
+    return sorted(latest, key=lambda each: not each[1].holds)

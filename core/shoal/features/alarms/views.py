@@ -10,13 +10,22 @@ from uuid import uuid4
 import msgspec
 
 from shoal.base.findings import Finding, Level, command, label
-from shoal.features.alarms.rules import AlarmCondition, AlarmRule, ProblemCondition, at_level_2, describe
+from shoal.features.alarms.rules import (
+    AlarmCondition,
+    AlarmRule,
+    ProblemCondition,
+    UnchangedCondition,
+    at_level_2,
+    describe,
+)
 from shoal.observe.locality import about_url
 from shoal.outbound.marked_ids import marked_id
 from shoal.outbound.views import TargetResult
 from shoal.types import timestamp
 
 _SUBJECTS_NAMED: Final = 3
+_OWN_FIELDS: Final[Mapping[type, str]] = {ProblemCondition: "problem", UnchangedCondition: "unchanged"}
+"""The fields of a listed `Alarm` that hold the conditions of these kinds."""
 
 Status = Literal["firing", "over", "test"]
 
@@ -82,6 +91,8 @@ class Sensors(msgspec.Struct, frozen=True, omit_defaults=True):
     # A title is a sensor's name for people. A qualifier tells it apart from other sensors with the same title.
     titles: dict[str, str]
     qualifiers: dict[str, str] = {}
+    # These are the watched fields of the streams that have several detectors.
+    detectors: dict[str, list[str]] = {}
 
 
 class Alarm(msgspec.Struct, frozen=True):
@@ -94,8 +105,8 @@ class Alarm(msgspec.Struct, frozen=True):
 
     Older clients cannot parse the field `equals` of a value condition, or the field `types` of a silence condition. In
     a list of alarms, `condition` therefore omits these two fields. If one was omitted, `full_condition` holds the
-    complete condition. Nor can they parse the kind `problem`, so a list has such a condition in `problem`, and only a
-    stand-in in `condition`.
+    complete condition. Nor can they parse the kinds `problem` and `unchanged`, so a list has such a condition in the
+    field of that name, and only a stand-in in `condition`.
     """
 
     name: str
@@ -115,19 +126,21 @@ class Alarm(msgspec.Struct, frozen=True):
     default_targets: list[str] | msgspec.UnsetType = msgspec.UNSET
     remind_ms: int | msgspec.UnsetType = msgspec.UNSET
     mutes: list[Mute] | msgspec.UnsetType = msgspec.UNSET
+    unchanged: UnchangedCondition | msgspec.UnsetType = msgspec.UNSET
 
     def listed(self) -> Alarm:
         """Return the form for a list, which the clients of all releases can read."""
         # `at_level_2` leaves out or replaces what the clients of feature level 2 cannot parse.
         if (reduced := at_level_2(self.condition)) == self.condition:
             return self
-        field = "problem" if isinstance(self.condition, ProblemCondition) else "full_condition"
+        field = _OWN_FIELDS.get(type(self.condition), "full_condition")
         return msgspec.structs.replace(self, condition=reduced, **{field: self.condition})
 
     def complete(self) -> Alarm:
         """Undo `listed`."""
-        condition = self.problem or self.full_condition or self.condition
-        return msgspec.structs.replace(self, condition=condition, full_condition=None, problem=msgspec.UNSET)
+        condition = self.problem or self.unchanged or self.full_condition or self.condition
+        unset = dict.fromkeys(_OWN_FIELDS.values(), msgspec.UNSET)
+        return msgspec.structs.replace(self, condition=condition, full_condition=None, **unset)
 
 
 class AlarmList(msgspec.Struct, frozen=True):

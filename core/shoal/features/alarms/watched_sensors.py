@@ -35,12 +35,13 @@ from shoal.errors import ShoalError, StreamNotFound, StreamTombstoned
 from shoal.features.alarms.batteries import Batteries, is_battery
 from shoal.features.alarms.detectors import names_of
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, NAMED_SUBJECTS, short
-from shoal.features.alarms.fields import ID, Value
+from shoal.features.alarms.fields import Found
 from shoal.features.alarms.other_detectors import OtherDetectors
 from shoal.features.alarms.probes import Sources, qualified, uptime_behind
 from shoal.features.alarms.retirement import why_retired
-from shoal.features.alarms.rules import AlarmCondition, ValueCondition
-from shoal.features.alarms.shared_streams import FEWEST_TURNS, alternating_ids, shared_stream_warning
+from shoal.features.alarms.rules import AlarmCondition, FieldCondition, ValueCondition
+from shoal.features.alarms.sensor_names import ID
+from shoal.features.alarms.shared_streams import SharedStreams
 from shoal.features.alarms.state import AlarmState
 from shoal.features.alarms.views import Sensors
 from shoal.features.alarms.wording import Wording
@@ -76,10 +77,14 @@ PROBE_FAILURE: Final = -127
 _TEMPERATURE: Final = re.compile(r"°[CF]|(?<![a-z])temp|temp(?![a-z])|Temp|TEMP|temperatur|(?i:ds18)")
 _CACHED_WORDINGS: Final = 512
 _NAMED_TYPES: Final = 4
+_NAMED_DETECTORS: Final = 16
 _FORMER_TYPE_US: Final = 86_400_000_000
 """A type whose last reading is this much older than the stream's latest is no longer in use."""
 _OVERLAP_US: Final = 60_000_000
 """A stream that has events for longer than this after its successor's first one may still be in use."""
+
+Order = tuple[int, int]
+"""The time of a reading, and its position."""
 
 
 class Loss(NamedTuple):
@@ -99,12 +104,7 @@ class _Sensor:
     title: str | None = None
     types: tuple[str, ...] = ()
     """Some of the event types that carry the alarm's field."""
-    last_id: Value = None
     has_id: bool = False
-    has_new_id: bool = False
-    """Whether the field `id` of its readings has changed since the last survey."""
-    alternating_ids: tuple[str, ...] = ()
-    """Some ids of the sensors that share the stream, if several do."""
     has_field: bool = True
     """False until the stream is known to have had the alarm's field."""
     detectors: frozenset[str] = frozenset()
@@ -117,8 +117,10 @@ class _Sensor:
     """The uptime of its input from which an overdue reading is awaited."""
     replaced_us: int | None = None
     """The time of its latest event when it was found renamed or removed. A later one shows that it is in use."""
-    usable_us: int = 0
-    """The time of the latest usable reading that the alarm has seen."""
+    usable: Order | None = None
+    """The latest usable reading that the alarm has seen."""
+    failed: Order | None = None
+    """The first reading since then that looks usable to a survey, but is a probe's failure or is marked as bad."""
     version: int = NO_STREAM
     """The newest version in which the alarm has seen its field."""
     read_version: int | None = None
@@ -170,6 +172,7 @@ class WatchedSensors:
             self.consider(name)
         self.batteries = Batteries(self._store.name, self._namesakes, low)
         self.detectors = OtherDetectors(condition, state, sources)
+        self.shared = SharedStreams(condition, sources)
         self._deletes = self._store.deletes
         # `_follow_descriptions` adds the streams whose descriptions have changed, and `reworded` takes them out.
         self._reworded: set[str] = set()
@@ -184,7 +187,7 @@ class WatchedSensors:
     def silent(self, condition: AlarmCondition) -> dict[str, int]:
         """Return the reported silences that an alarm with `condition` takes over, such as on the next leader."""
         watched = self._condition.field, self._condition.types
-        if not isinstance(condition, ValueCondition) or (condition.field, condition.types) != watched:
+        if not isinstance(condition, FieldCondition) or (condition.field, condition.types) != watched:
             return {}
         matches = compile_wildcard(condition.stream or "*")
         silences = (
@@ -205,7 +208,12 @@ class WatchedSensors:
             len(known),
             titles,
             {name: part for name in titles if (part := self._qualifiers.get(name))},
+            {name: fields for name in titles if len(fields := self._fields_of(name)) > 1},
         )
+
+    def _fields_of(self, stream_id: str) -> list[str]:
+        sensor = self._sensors[stream_id]
+        return sorted(sensor.detectors.union(self._names[:1] if sensor.types else ()))[:_NAMED_DETECTORS]
 
     def mixed_types(self) -> str | None:
         """Warn if the alarm names no type, although several types in one stream carry its field."""
@@ -220,12 +228,6 @@ class WatchedSensors:
             "set one alarm for each --type, or name them all if they are one sensor's"
         )
 
-    def mixed_ids(self) -> str | None:
-        """Warn if several sensors take turns in one stream."""
-        return shared_stream_warning(
-            {name: each.alternating_ids for name, each in self._sensors.items() if each.alternating_ids}
-        )
-
     def losses(self) -> dict[str, Loss]:
         """Say for each lost sensor what happened to it, and what to do."""
         return {name: each.loss for name, each in self._sensors.items() if each.loss}
@@ -234,6 +236,11 @@ class WatchedSensors:
         """Whether a sensor is watched, and its last survey found it working."""
         sensor = self._sensors.get(stream_id)
         return bool(sensor and sensor.field and sensor.silent_us is None and sensor.replaced_us is None)
+
+    def interval_ms(self, stream_id: str) -> int:
+        """Return the usual time between a sensor's readings, or 0 if that is not known."""
+        sensor = self._sensors.get(stream_id)
+        return (sensor.field.interval_us or 0) // 1_000 if sensor and sensor.field else 0
 
     def warning(self) -> str | None:
         """Describe the first lost sensor, and name some of the others."""
@@ -270,43 +277,42 @@ class WatchedSensors:
         for stream_id in self._sensors.keys() & stream_ids:
             self._sensors[stream_id].due_ms = 0
 
-    def add(self, event: Event, detectors: Collection[str], *, has_own_field: bool) -> None:
-        """Watch the stream of an event that has the alarm's own field, or some of its other `detectors`."""
+    def add(self, event: Event, detectors: Collection[str], own: Found | None) -> None:
+        """Watch the stream of an event that has the alarm's `own` field, or some of its other `detectors`."""
         self.consider(event.stream_id)
         if sensor := self._sensors.get(event.stream_id):
             sensor.has_field = True
             if detectors:
                 sensor.detectors = sensor.detectors.union(detectors)
             sensor.version = max(sensor.version, event.version)
-            if has_own_field and event.event_type not in sensor.types:
+            if own and event.event_type not in sensor.types:
                 sensor.types = (*sensor.types, event.event_type)[:_NAMED_TYPES]
-            if (
-                self._condition.field != ID
-                and (own_id := self._sources.fields.value(event, ID)) != sensor.last_id
-            ):
-                sensor.last_id = own_id
-                sensor.has_id |= own_id is not None
-                sensor.has_new_id = True
+            if own and self.shared.note(event.stream_id, own.names):
                 sensor.due_ms = min(sensor.due_ms, sensor.read_ms + min(sensor.pause_ms, BATCH_MS))
+            if self._condition.field != ID and not sensor.has_id:
+                sensor.has_id = self._sources.fields.find(event, ID).value is not None
             # The probe also reads backward, and an entity's older events may describe it otherwise.
             if event.version == sensor.version and (said := described_by(event)) != sensor.said:
                 sensor.said = said
                 sensor.field = None
                 self._wordings.clear()
 
-    def accept(self, stream_id: str, value: object, time_us: int, wording: Wording) -> bool:
-        """Note a reading. Return False if it is blank, a word in place of a number, invalid, or a probe's failure."""
+    def accept(self, stream_id: str, found: Found, order: Order, wording: Wording) -> bool:
+        """Note a reading. Return False if it is blank, a word in place of a number, invalid, bad, or a failure."""
         sensor = self._sensors.get(stream_id) or _Sensor()
         own = sensor.field if sensor.field and sensor.field.field in self._names else None
-        number = number_in(value)
-        if (
-            is_unusable(own.kind if own else "text", value)
-            or self._sieve(stream_id).is_invalid(number)
-            or self._is_probe_failure(stream_id, wording.field, number)
-        ):
+        number = number_in(found.value)
+        if is_unusable(own.kind if own else "text", found.value) or self._sieve(stream_id).is_invalid(number):
             return False
-        sensor.usable_us = max(sensor.usable_us, time_us)
-        return True
+        if not (found.bad_flag or self._is_probe_failure(stream_id, wording.field, number)):
+            sensor.usable = max(sensor.usable or order, order)
+            if sensor.failed and sensor.failed < order:
+                sensor.failed = None
+            return True
+        if sensor.usable is None or sensor.usable < order:
+            sensor.failed = min(sensor.failed or order, order)
+            sensor.due_ms = min(sensor.due_ms, sensor.read_ms + BATCH_MS)
+        return False
 
     def _is_probe_failure(self, stream_id: str, field: ShownField, value: object) -> bool:
         # If the owner has set a range of `valid` values, only that range decides.
@@ -452,19 +458,11 @@ class WatchedSensors:
             for name, sensor in due.items():
                 sensor.loss = await self._loss(name, sensor, streams)
                 self._judge_battery(name, sensor, streams)
-                await self._judge_ids(sensor, streams.get(name))
+                await self.shared.survey(name, streams.get(name))
         except (ShoalError, OSError):
             for sensor in due.values():
                 sensor.due_ms = now_ms
             raise
-
-    async def _judge_ids(self, sensor: _Sensor, stream: ShownStream | None) -> None:
-        if stream is None or (stream.hidden and stream.stream_id != self._condition.stream):
-            sensor.last_id = None
-            sensor.alternating_ids = ()
-        elif (sensor.has_new_id or sensor.alternating_ids) and stream.version + 1 >= FEWEST_TURNS:
-            sensor.has_new_id = False
-            sensor.alternating_ids = await alternating_ids(stream.stream_id, self._condition, self._sources)
 
     def _judge_battery(self, name: str, sensor: _Sensor, streams: dict[str, ShownStream]) -> None:
         stream = streams.get(name)
@@ -506,10 +504,8 @@ class WatchedSensors:
             key=lambda each: each.epoch_us,
             default=None,
         )
-        if new_field and self._is_probe_failure(name, new_field, new_field.value):
-            # The survey takes this value for a reading, so date the field back to the last one that was usable.
-            sensor.usable_us = sensor.usable_us or sensor.silent_us or new_field.epoch_us
-            new_field = _unusable_since(new_field, sensor.usable_us)
+        if new_field and fields:
+            new_field = _dated_back(new_field, sensor)
         if (old_field and (old_field.label, old_field.unit)) != (
             new_field and (new_field.label, new_field.unit)
         ):
@@ -699,9 +695,15 @@ class WatchedSensors:
         return False
 
 
-def _unusable_since(field: ShownField, usable_us: int) -> ShownField:
-    """Return `field` as if its last usable reading had been at `usable_us`, with the silence that follows from that."""
-    field = replace(field, epoch_us=usable_us, unusable_since_us=usable_us)
+def _dated_back(field: ShownField, sensor: _Sensor) -> ShownField:
+    """Return `field` with the time of its last usable reading, if the survey has taken a failure for a reading."""
+    # A new leader surveys before it has scanned, and must not end a silence for a reading that it has not judged.
+    is_unjudged = sensor.usable is None and sensor.silent_us is not None and sensor.silent_us < field.epoch_us
+    if not (sensor.failed or is_unjudged):
+        return field
+    failed_us = sensor.failed[0] if sensor.failed else field.epoch_us
+    usable_us = sensor.usable[0] if sensor.usable else sensor.silent_us or failed_us
+    field = replace(field, epoch_us=usable_us, unusable_since_us=failed_us)
     after_us, at_us = silence(field, usable_us, reports_daily=True)
     return replace(field, silent_after_us=after_us, silent_at_us=at_us)
 

@@ -50,6 +50,16 @@ def judge(condition: ValueCondition, value: object, wording: Wording) -> tuple[b
     return holds, f"{name} is {short(text)}"
 
 
+def shown_text(value: str | float, wording: Wording) -> str:
+    """Return a value with the word or the unit that its tile shows."""
+    field = wording.field
+    # `stored_text` rounds a number to six digits, and a counter has more.
+    text = stored_text(value) if isinstance(value, str | bool) else repr(value).removesuffix(".0")
+    if not wording.is_named:
+        return text
+    return (field.words or {}).get(text, f"{text} {field.unit}" if field.unit else text)
+
+
 def unannounced(condition: ValueCondition, value: object, wording: Wording) -> str | None:
     """Say what is wrong if the condition is the word for one of two states, and `value` is neither of them."""
     field = wording.field

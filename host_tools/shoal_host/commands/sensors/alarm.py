@@ -43,6 +43,7 @@ _URL_LIMITS: Final = f"at most {MAX_TARGETS} URLs of {URL_CHARACTERS} characters
 _OPTIONS: Final[dict[str, tuple[set[str], set[str]]]] = {
     "silent": ({"stream", "for"}, {"type"}),
     "value": ({"field"}, {"stream", "type", "above", "below", "equals", "for"}),
+    "unchanged": ({"field", "for"}, {"stream", "type"}),
     "disk": ({"above"}, {"for"}),
     "lag": ({"subscription", "above"}, {"for"}),
     "away": (set(), {"for"}),
@@ -66,6 +67,7 @@ def alarm() -> None:
         "shoal alarm set quiet silent --stream 'board-*' --for 10m",
         "shoal alarm set hot value --field celsius --above 30 --remind 1d",
         "shoal alarm set leak value --field state --equals ON",
+        "shoal alarm set frozen unchanged --stream 'freezer-*' --field celsius --for 1h",
         "shoal alarm set full disk --above 90 --notify https://example.org/hook",
         "shoal alarm set slow lag --subscription mail --above 1000 --for 5m",
         "shoal alarm set down away --for 1m --notify mqtt://broker.example/alarms",
@@ -121,9 +123,9 @@ def set_(
     """Create or replace the alarm NAME.
 
     KIND says when it fires. `silent`: a --stream gets no event, or none of a --type. `value`: a --field of events is
-    --above or --below a number, or --equals a text. `disk`: a board's disk is fuller than --above percent. `lag`: a
-    --subscription is more than --above events behind. `away`: a member of the cluster does not respond. `problem`:
-    a node finds a critical problem, as `shoal status` shows them.
+    --above or --below a number, or --equals a text. `unchanged`: a --field keeps one value --for that long. `disk`: a
+    board's disk is fuller than --above percent. `lag`: a --subscription is more than --above events behind. `away`: a
+    member of the cluster does not respond. `problem`: a node finds a critical problem, as `shoal status` shows them.
 
     A URL to notify is `http(s)://HOST/PATH`, `mqtt(s)://USER:PASSWORD@HOST/TOPIC`, or
     `smtp(s)://USER:PASSWORD@HOST:PORT?from=ADDRESS&to=ADDRESS`. Without --notify, the alarm uses the default targets
@@ -313,7 +315,10 @@ def _targets(shown: Alarm) -> str:
 def _watched(sensors: Sensors) -> str:
     # Sensors with the same title each have a qualifier, which is the part of the stream id that tells them apart.
     qualified = {name: f"{sensors.titles[name]} ({part})" for name, part in sensors.qualifiers.items()}
-    titles = [*(sensors.titles | qualified).values()][:_NAMED_SENSORS]
+    titles = [
+        f"{title} [{' and '.join(sensors.detectors[name])}]" if name in sensors.detectors else title
+        for name, title in (sensors.titles | qualified).items()
+    ][:_NAMED_SENSORS]
     more = f" and {sensors.count - len(titles):,} more" if sensors.count > len(titles) else ""
     named = f": {', '.join(titles)}{more}" if titles else ""
     return counted(sensors.count, "sensor") + named

@@ -4,9 +4,10 @@ import { status } from "../status.js";
 import { valueText } from "./sensors.js";
 import { matches, sameField } from "./series.js";
 
-export function watchesStreams({ condition, problem }) {
-	return !problem && ["value", "silent"].includes(condition.kind);
-}
+/** The real condition of a listed alarm, whose `condition` may be a stand-in for earlier clients. */
+export const conditionOf = (alarm) => alarm.problem ?? alarm.unchanged ?? alarm.full_condition ?? alarm.condition;
+
+export const watchesStreams = (alarm) => ["value", "unchanged", "silent"].includes(conditionOf(alarm).kind);
 
 /** Whether an alarm fires for a stream. */
 export const isFiring = ({ stream_id }) =>
@@ -24,9 +25,10 @@ function detectorsFor({ field, equals }, fields = []) {
 /** The limits and texts that alarms watch for in `series`, and the periods in which they fired. */
 export function alarmsOf(series) {
 	const [limits, texts, firings] = [new Map(), [], []];
-	for (const { name, condition, full_condition, problem, sensors, firing, past = [] } of status.alarms) {
-		const { kind, stream, types, ...rule } = problem ?? full_condition ?? condition;
-		if (kind !== "value" && kind !== "silent") continue;
+	for (const alarm of status.alarms) {
+		if (!watchesStreams(alarm)) continue;
+		const { name, sensors, firing, past = [] } = alarm;
+		const { kind, stream, types, ...rule } = conditionOf(alarm);
 		const incidents = [...past, ...firing];
 		const isNamed = (id) => Object.hasOwn(sensors?.titles ?? {}, id) || incidents.some(({ subject }) => subject === id);
 		for (const { query, lines, factor, states, fieldsOf } of series) {

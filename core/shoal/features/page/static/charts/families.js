@@ -3,7 +3,7 @@
 
 import { getLocal, inStore } from "../api.js";
 import { status } from "../status.js";
-import { watchesStreams } from "./alarms.js";
+import { conditionOf, watchesStreams } from "./alarms.js";
 import { isAgentStream } from "./board.js";
 import { matches, sameField } from "./series.js";
 
@@ -93,7 +93,7 @@ function sensorsAmong(members) {
 
 function watching() {
 	const alarms = status.alarms.filter(watchesStreams);
-	return alarms.map((alarm) => ({ ...alarm, ...(alarm.full_condition ?? alarm.condition) }));
+	return alarms.map((alarm) => ({ ...alarm, ...conditionOf(alarm) }));
 }
 
 function isWatched({ stream_id, fields }) {

@@ -44,6 +44,7 @@ const explanation = (info) => hint(text(`${info.label} is now ${valueText(info)}
 /** Return a function that offers a field's states for the input `equals`. Only one that means trouble is preset. */
 function stateChoice(parent) {
 	const [equals, ...limits] = ["equals", "above", "below"].map((name) => parent.querySelector(`[name=${name}]`));
+	if (!equals) return () => undefined; // this kind of alarm compares with no state
 	const element = stack();
 	equals.closest(".row").before(element);
 	let [options, isPreset] = [[], false];

@@ -1,6 +1,7 @@
 // Shows, creates, edits, tests and removes alarms.
 
 import { get, hasGlobalRole, inStore, request, session } from "../api.js";
+import { conditionOf } from "../charts/alarms.js";
 import { h, patch } from "../dom.js";
 import { count, duration, qualified } from "../format.js";
 import { confirmButton, FieldError, field, folded, labelled, openDialog, select } from "../forms.js";
@@ -59,6 +60,7 @@ const targetsOf = ({ notify, default_targets }) => default_targets ?? notify.fil
 const targetsArea = (targets) => h("textarea", { name: "notify", rows: 2, spellcheck: "false" }, targets?.join("\n"));
 const limit = (label, name, more) => field(label, name, { type: "number", step: "any", ...more });
 const streamField = (required) => field("Stream", "stream", { required, placeholder: "kitchen or bed-*" });
+const fieldField = () => field("Field", "field", { required: true, placeholder: "celsius" });
 const typesField = () => field("Event types", "types", { placeholder: "any" });
 
 const KINDS = {
@@ -67,7 +69,7 @@ const KINDS = {
 		minutes: 0,
 		fields: () => [
 			streamField(false),
-			field("Field", "field", { required: true, placeholder: "celsius" }),
+			fieldField(),
 			h(
 				"div",
 				{ class: "row filters" },
@@ -77,6 +79,11 @@ const KINDS = {
 			),
 			typesField(),
 		],
+	},
+	unchanged: {
+		label: "A value does not change",
+		minutes: 60,
+		fields: () => [streamField(false), fieldField(), typesField()],
 	},
 	silent: { label: "A stream is silent", minutes: 10, fields: () => [streamField(true), typesField()] },
 	disk: {
@@ -159,10 +166,11 @@ function defaultsCard({ notify, alarms }, results, refresh) {
 	);
 }
 
-function watched({ count: total, titles, qualifiers }) {
+function watched({ count: total, titles, qualifiers, detectors = {} }) {
 	const links = Object.entries(titles).map(([id, title], at) => [
 		at ? ", " : ": ",
 		link("stream", { id }, text(qualified({ title, qualifier: qualifiers?.[id] }))),
+		Object.hasOwn(detectors, id) && text(` [${detectors[id].join(" and ")}]`, 400),
 	]);
 	return [count(total, "sensor"), links, total > links.length && " and more"];
 }
@@ -296,9 +304,7 @@ export function openAlarmDialog(refresh, existing, suggested) {
 		});
 		await refresh();
 	}
-	const values = existing
-		? { ...(existing.problem ?? existing.full_condition ?? existing.condition), minutes: existing.for_ms / 60_000 }
-		: suggested;
+	const values = existing ? { ...conditionOf(existing), minutes: existing.for_ms / 60_000 } : suggested;
 	choose(values?.kind ?? "value", values);
 	const kinds = Object.entries(KINDS).map(([kind, { label }]) => [kind, label]);
 	const targets = targetsArea(existing?.notify);

@@ -1,6 +1,7 @@
 // The table of the incidents that have ended.
 
 import { getLocal, inStore } from "../api.js";
+import { watchesStreams } from "../charts/alarms.js";
 import { count, number } from "../format.js";
 import { titledLink } from "../titles.js";
 import { button, card, hint, row, table, text, time } from "../widgets.js";
@@ -42,11 +43,11 @@ export function pastIncidents(refresh) {
 
 	return async (alarms) => {
 		const all = alarms
-			.flatMap(({ name, condition, past = [] }) =>
-				past.map(({ subject, since, until }) => ({
-					name,
+			.flatMap((alarm) =>
+				(alarm.past ?? []).map(({ subject, since, until }) => ({
+					name: alarm.name,
 					subject,
-					isStream: ["value", "silent"].includes(condition.kind),
+					isStream: watchesStreams(alarm),
 					sinceMs: Date.parse(since),
 					untilMs: Date.parse(until),
 				})),

@@ -1,0 +1,73 @@
+"""Finds the fields by which a message names its sensor, and whether several take turns. This module does no I/O."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from itertools import groupby, islice
+from typing import Any, Final
+
+from shoal.features.alarms.rules import TEXT_CHARACTERS
+from shoal.model.series.field_index import LEAVES
+from shoal.model.series.series import FieldPath, is_index
+
+Names = dict[FieldPath, str]
+"""The names in one event, by their paths. A `*` stands for the place of the watched item in its list."""
+
+ID: Final = "id"
+"""The field that tells apart the radios on one topic, and the records of a business."""
+_SENSOR: Final = re.compile(r"(?:tag|node|device|sensor|host)_?(?:id|name)?", re.IGNORECASE)
+_ABOUT_SENSOR: Final = re.compile(
+    r"tags?|node|device|sensor|source|header|labels|meta(?:data)?", re.IGNORECASE
+)
+"""The objects in which an `id` or a `name` is the sensor's. In any other, such as `customer`, it is not."""
+_LONGEST_TURN: Final = 8
+"""A `name` that usually lasts for more readings is that of a job or a recipe."""
+
+
+def names_in(data: Any, watched: FieldPath) -> Names:
+    """Return the fields that may name the sensor of the field `watched`: those outside lists, or in its own item."""
+    return dict(islice(_names(data, (), watched), LEAVES))
+
+
+def _names(data: Any, steps: FieldPath, rest: FieldPath | None) -> Iterator[tuple[FieldPath, str]]:
+    """`rest` leads from `data` to the watched field, or is None if `data` lies elsewhere."""
+    if isinstance(data, list):
+        if rest and is_index(rest[0]) and int(rest[0]) < len(data):
+            yield from _names(data[int(rest[0])], (*steps, "*"), rest[1:])
+    elif isinstance(data, dict):
+        for key, value in islice(data.items(), LEAVES):
+            leads_there = rest is not None and rest[:1] == (key,)
+            if isinstance(value, dict | list):
+                yield from _names(value, (*steps, str(key)), rest[1:] if rest and leads_there else None)
+            elif (
+                type(value) in {str, int}
+                and not leads_there
+                and _is_name(steps[-1] if steps else "", str(key), is_beside=rest is not None)
+            ):
+                yield (*steps, str(key)), str(value)[:TEXT_CHARACTERS]
+
+
+@lru_cache(maxsize=2_048)
+def _is_name(parent: str, key: str, *, is_beside: bool) -> bool:
+    if key.lower() in {ID, "name"}:
+        return is_beside or _ABOUT_SENSOR.fullmatch(parent) is not None
+    # Signal K names each item of its list by a `path`.
+    return (parent, key) == ("*", "path") or _SENSOR.fullmatch(key) is not None
+
+
+def take_turns(path: FieldPath, names: Sequence[str]) -> list[str]:
+    """Return the names that keep returning in the consecutive readings `names`, if most turns are theirs."""
+    # A turn is a run of equal names, so A A B A has two turns of A and one of B.
+    turns = [(name, len([*run])) for name, run in groupby(names)]
+    if path[-1].lower() == "name" and 3 * sum(size <= _LONGEST_TURN for _, size in turns) < len(turns):
+        return []
+    # An order's id may return a few times, and a radio has its id until its battery is changed. Only a sensor that is
+    # in use appears both early and late.
+    early = Counter(name for name, _ in turns[: len(turns) // 2])
+    late = Counter(name for name, _ in turns[len(turns) // 2 :])
+    returning = sorted(early.keys() & late.keys())
+    are_most = 2 * sum(early[name] + late[name] for name in returning) >= len(turns)
+    return returning if are_most and len(returning) > 1 else []

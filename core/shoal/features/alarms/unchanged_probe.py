@@ -1,0 +1,186 @@
+"""The probe of an `unchanged` alarm, which reads events as that of a `value` alarm does.
+
+A *run* is the period in which a stream's field has kept its present value. Every usable reading meets the condition,
+and one with another value begins the next run. The alarm fires once a run has lasted `for_ms`:
+
+- Its readings may span that time, which proves it.
+- Or the rest of that time passes without a reading, because many gateways send only changes. If the node or the input
+  was away meanwhile, the sensor first gets the chance to report.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from hashlib import blake2b
+from heapq import nsmallest
+from typing import Final
+
+from shoal.base.clock import WallReading
+from shoal.features.alarms.evaluation import MAX_SUBJECTS, Evaluator, short
+from shoal.features.alarms.fields import Blank, Found
+from shoal.features.alarms.probes import Sources, uptime_behind
+from shoal.features.alarms.rules import UnchangedCondition, ValueCondition
+from shoal.features.alarms.state import AlarmState, Run
+from shoal.features.alarms.timeline import Reading, Timeline
+from shoal.features.alarms.value_doubts import why_incomparable, why_unusable
+from shoal.features.alarms.value_probe import ValueProbe
+from shoal.features.alarms.watched_sensors import Order
+from shoal.features.alarms.wording import Wording, shown_text
+from shoal.model.series.series import number_in
+from shoal.model.time.timestamps import duration
+from shoal.types import Event
+
+STORED_RUNS: Final = 2_000
+LONGEST_UNSTORED_MS: Final = 600_000
+"""A run is stored once it has lasted this long or a tenth of `for_ms`, and runs are saved at most that often."""
+
+
+@dataclass(slots=True)
+class _Latest:
+    """The latest reading of a run, and for how long the run had lasted by then."""
+
+    reading: Reading
+    held_ms: int
+    arrived_ms: int
+    excused_until_ms: int = 0
+
+    def lasted_ms(self, now_ms: int) -> int:
+        return self.held_ms + now_ms - self.arrived_ms
+
+
+class UnchangedProbe(ValueProbe):
+    """Finds the streams in which a field keeps one value. All maps have stream ids as their keys."""
+
+    def __init__(self, condition: UnchangedCondition, state: AlarmState, sources: Sources) -> None:
+        super().__init__(ValueCondition(condition.field, condition.stream, condition.types), state, sources)
+        # Pass a duration of 0, because this probe itself waits for `for_ms`.
+        self.evaluator = Evaluator(0, state.firing, overflow=state.overflow)
+        self._runs = {**state.runs}
+        self._latest: dict[str, _Latest] = {}
+        self._unstored_ms = min(LONGEST_UNSTORED_MS, self._for_ms // 10)
+        self._keep_at_ms = self._began_ms + self._unstored_ms
+        self._kept_incidents = {*state.firing}
+
+    @property
+    def full(self) -> bool:
+        return len(self._latest) >= MAX_SUBJECTS
+
+    async def poll(self) -> None:
+        await super().poll()
+        now_ms = self._now_ms()
+        for stream_id, latest in [*self._latest.items()]:
+            is_due = latest.lasted_ms(now_ms) >= self._for_ms and now_ms >= latest.excused_until_ms
+            if not is_due or self._active(stream_id):
+                continue
+            if (left_ms := await self._grace_ms(stream_id, latest)) > 0:
+                latest.excused_until_ms = now_ms + left_ms
+            else:
+                self._report(stream_id, is_past=True)
+
+    async def _grace_ms(self, stream_id: str, latest: _Latest) -> int:
+        """Return how much longer a sensor is awaited, because a change may have been missed since its last reading."""
+        wait_ms = min(self._for_ms, max(2 * self.sensors.interval_ms(stream_id), self._for_ms // 10))
+        left_ms = self._began_ms + wait_ms - self._now_ms() if latest.arrived_ms <= self._began_ms else 0
+        uptime = await uptime_behind(self._store, self._members, stream_id)
+        if uptime is None or uptime.interrupted_ms is None:
+            return left_ms
+        # The uptime stands still while the input is disconnected.
+        return max(left_ms, uptime.interrupted_ms + wait_ms - uptime.total_ms)
+
+    def _judge(
+        self, stream_id: str, found: Found, order: Order, wording: Wording
+    ) -> tuple[Reading | None, str | None]:
+        value = found.value
+        if value is None or isinstance(value, tuple | Blank):
+            return None, why_incomparable(value)
+        if not self.sensors.accept(stream_id, found, order, wording):
+            return None, why_unusable(found)
+        self._doubts.stream_with_value = self._doubts.stream_with_value or stream_id
+        message = f"{wording.name} is {short(shown_text(value, wording))}"
+        return Reading(*order, holds=True, message=message, value=_hash(value)), None
+
+    def _needed_since_us(self, stream_id: str, timeline: Timeline) -> int:
+        needed_us = super()._needed_since_us(stream_id, timeline)
+        if timeline.latest and self._continued(stream_id, timeline):
+            # The stored runs would show any change before this time, so a restart need not read whole runs again.
+            return max(needed_us, timeline.latest.time_us - 2_000 * self._unstored_ms)
+        return needed_us
+
+    def _continued(self, stream_id: str, timeline: Timeline) -> Run | None:
+        """Return the known run of a stream, unless the timeline shows that it has ended."""
+        run = self._runs.get(stream_id)
+        is_same = run and timeline.latest and timeline.latest.value == run.value
+        return run if run and is_same and timeline.cleared_us <= run.since_us else None
+
+    def _age_ms(self, event: Event, now: WallReading, *, just_arrived: bool) -> int:
+        # A delay does not count, or a sensor whose clock is an hour behind would seem frozen after each reading.
+        return 0 if just_arrived else max(0, now.epoch_us - event.epoch_us) // 1_000
+
+    def _move_wait(self, stream_id: str, name: str, latest: Reading) -> None:
+        if known := self._latest.get(stream_id):
+            known.held_ms = self._timelines[stream_id][name].held_ms(latest.time_us)
+
+    def _observe(
+        self, stream_id: str, name: str, reading: Reading, times_ms: tuple[int, int], *, is_past: bool = False
+    ) -> None:
+        timeline = self._timelines[stream_id][name]
+        if reading.value is None or timeline.since_us is None:
+            return
+        if stream_id not in self._latest and self.full:
+            return
+        former = self._runs.get(stream_id)
+        if (run := self._continued(stream_id, timeline)) and run.since_us < timeline.since_us:
+            # The first readings of the run lie too far back, or were removed.
+            timeline.add(Reading(run.since_us, 0, holds=True, value=run.value))
+        held_ms = timeline.held_ms(reading.time_us)
+        if former and not run and (former.value != reading.value or held_ms < self._for_ms):
+            # No delay against flapping is needed, because the next incident is at least `for_ms` away.
+            self.evaluator.forget(stream_id, f"{reading.message}, so it has changed")
+            self._withheld.pop(stream_id, None)
+        self._runs[stream_id] = Run(reading.value, timeline.since_us)
+        known = self._latest.get(stream_id)
+        # A frozen gateway may repeat its time too, which must not stop the wait.
+        if not (run and known and (known.reading.time_us, known.held_ms) == (reading.time_us, held_ms)):
+            self._latest[stream_id] = _Latest(reading, held_ms, self._now_ms() - times_ms[1])
+        if held_ms >= self._for_ms or self._active(stream_id):
+            self._report(stream_id, is_past=is_past)
+
+    def _report(self, stream_id: str, *, is_past: bool) -> None:
+        reading = self._latest[stream_id].reading
+        message = f"{reading.message}, and has not changed for {duration(self._for_ms)}"
+        super()._observe(
+            stream_id, self._names[0], reading._replace(message=message), (0, 0), is_past=is_past
+        )
+
+    def _remembered(self) -> set[str]:
+        return {*super()._remembered(), *self._runs}
+
+    def _forget(self, stream_id: str) -> None:
+        self.evaluator.forget(stream_id, f"{short(stream_id)} was deleted")
+        super()._forget(stream_id)
+        self._runs.pop(stream_id, None)
+        self._latest.pop(stream_id, None)
+        self._keep_at_ms = 0
+
+    def keep(self, state: AlarmState) -> bool:
+        now_ms = self._now_ms()
+        # An incident is never stored without its run, or the next leader could not tell whether the value has changed.
+        if now_ms < self._keep_at_ms and state.firing.keys() == self._kept_incidents:
+            return False
+        self._keep_at_ms = now_ms + self._unstored_ms
+        self._kept_incidents = {*state.firing}
+        brief = {name for name, each in self._latest.items() if each.lasted_ms(now_ms) < self._unstored_ms}
+        kept = nsmallest(
+            STORED_RUNS,
+            self._runs.keys() - brief.difference(state.firing),
+            key=lambda name: (name not in state.firing, self._runs[name].since_us),
+        )
+        before, state.runs = state.runs, {name: self._runs[name] for name in kept}
+        return state.runs != before
+
+
+def _hash(value: str | float) -> int:
+    """Return the same small number for 5, 5.0 and "5.0". It stands in the stored state, which must stay small."""
+    number = value if type(value) is int else number_in(value)
+    text = value if number is None else int(number) if number == int(number) else number
+    return int.from_bytes(blake2b(repr(text).encode(), digest_size=6).digest())
