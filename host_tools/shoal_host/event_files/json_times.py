@@ -7,9 +7,10 @@ from decimal import Decimal
 from typing import Any
 
 from shoal.errors import InvalidRequest
-from shoal.model.series.series import field_path, value_at
+from shoal.model.series.series import field_name, field_path, leaves, value_at
 from shoal_host.arguments.json_text import read_json
 from shoal_host.event_files.cells import shown
+from shoal_host.event_files.dates import check_day_is_whole
 from shoal_host.event_files.layout import TableOptions
 from shoal_host.event_files.own_times import storable
 from shoal_host.event_files.records import Record
@@ -26,6 +27,8 @@ def with_times(records: Iterable[Record], options: TableOptions) -> Iterator[Tim
         place = f"line {record.line}"
         data = read_json(record.event.data, place)
         text = " ".join(_as_text(value_at(data, path), name, place) for name, path in paths.items())
+        if not time_format:
+            check_day_is_whole(text, _texts(data))
         try:
             when = storable(read_time(text))
         except ValueError as error:
@@ -33,6 +36,12 @@ def with_times(records: Iterable[Record], options: TableOptions) -> Iterator[Tim
                 f"{place}, field {' and '.join(map(shown, paths))}: {shown(text)} {error}"
             ) from error
         yield TimedRow(record.line, record.event, when)
+
+
+def _texts(data: Any) -> Iterator[tuple[str, str]]:
+    for steps, value in leaves(data):
+        if isinstance(value, str):
+            yield field_name(steps), value
 
 
 def _as_text(value: Any, name: str, place: str) -> str:

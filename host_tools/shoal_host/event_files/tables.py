@@ -41,6 +41,7 @@ from shoal.types import JSON, Limits, NewEvent
 from shoal_host.event_files.by_stream import by_stream
 from shoal_host.event_files.cells import NotNumberError, number_reader, shown
 from shoal_host.event_files.csv_export import LOST_COLUMN, OWN_COLUMNS, unescape_formulas
+from shoal_host.event_files.dates import HALF_DAY, check_day_is_whole, read_plain_date
 from shoal_host.event_files.layout import Layout, TableOptions, cleaned, find_columns, find_layout, fitted
 from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.own_times import check_metadata, storable, timed_records
@@ -56,7 +57,6 @@ _CLOCK: Final = re.compile(r"\d\d?:\d\d[^/]*")
 _DATE: Final = re.compile(r"\d{1,4}[-./ ]\w{1,3}[-./ ]\d{1,4}")
 _CLOCK_NAME: Final = re.compile(r"(time|hour|(uhr)?zeit|heure|hora|ora|tijd)(?![a-z])", re.IGNORECASE)
 _DATE_NAME: Final = re.compile(r"(date|day|datum|fecha|data)(?![a-z])", re.IGNORECASE)
-_HALF_DAY: Final = re.compile(r"[ap]\.? ?m\.?", re.IGNORECASE)
 _HALF_DAY_NAME: Final = re.compile(r"a\.?m\W*_?p\.?m|meridie|period", re.IGNORECASE)
 _HISTORY: Final = ["entity_id", "state", "last_changed"]
 """The first columns of Home Assistant's history. Only the rows of thermostats and the like have further cells."""
@@ -454,7 +454,7 @@ class _Table:
         named = list(dict.fromkeys(self._find_columns(name)[0] for name in self._form.time_columns))
         cells = dict(enumerate(first_row[: len(self.names)]))
         clocks = [at for at, cell in cells.items() if _CLOCK.fullmatch(cell) and not _DATE.search(cell)]
-        dates = [at for at, cell in cells.items() if _DATE.fullmatch(cell)]
+        dates = [at for at, cell in cells.items() if _DATE.fullmatch(cell) or read_plain_date(cell)]
         # %H, %I and %X read the hour. "%Y %H" stands in for ISO 8601, the default, whose date precedes its hour.
         hour = re.search(r"%[HIX]", time_format or "%Y %H")
         if not named or hour is None:
@@ -480,7 +480,9 @@ class _Table:
         # The times are bare dates unless the format has no % (a unit of Unix time) or reads an hour (%H, %I, %X, %c),
         # or the cell shows a time of day anyway.
         is_date = (
-            time_format is not None and not re.search(r"^[^%]*$|%[HIXc]", time_format) and ":" not in time
+            not re.search(r"^[^%]*$|%[HIXc]", time_format) and ":" not in time
+            if time_format
+            else read_plain_date(time)
         )
         # A time that ends in 8:15 may belong to either half of the day, whereas one that ends in 20:15 cannot.
         is_ambiguous = re.search(r"(?<![\d:+-])(0?[1-9]|1[0-2]):\d\d[\d:.]*$", time)
@@ -492,7 +494,7 @@ class _Table:
                 directives = "%H:%M"
             elif (
                 is_ambiguous
-                and _HALF_DAY.fullmatch(cell)
+                and HALF_DAY.fullmatch(cell)
                 and (at - 1 in self.times or _HALF_DAY_NAME.search(name))
             ):
                 part = "AM or PM"
@@ -504,6 +506,8 @@ class _Table:
                 f"--time-column, and give a --time-format that ends in '{directives}'. If it holds something else, "
                 "rename it and move it away from the time columns"
             )
+        if time_format is None:
+            check_day_is_whole(time, ((self.names[at], cell) for at, cell in cells.items()))
 
     def _find_columns(self, pattern: str, *, wildcards: bool = False) -> list[int]:
         """Return the indexes of the columns that match `pattern`. Raises InvalidRequest if none match."""

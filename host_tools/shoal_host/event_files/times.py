@@ -14,6 +14,7 @@ abbreviation that contradicts `zone` is an error. A parameter `named` is the reg
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
@@ -25,6 +26,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from shoal.model.time.timestamps import END_OF_DAY, read_iso_time
 from shoal.model.time.zones import OFFSET, UNIVERSAL, ZONE, ZONE_HOURS, offset_of
 from shoal_host.event_files.cells import MINUS
+from shoal_host.event_files.dates import HALF_DAY, possible_formats, read_plain_time
 
 ReadTime = Callable[[str], datetime]
 """A function that converts a cell's text to a timezone-aware datetime, or raises ValueError with the reason."""
@@ -38,6 +40,8 @@ _UNIX_SECONDS: Final = range(10**8, 10**10)
 _UNIX_TIME: Final = re.compile(r"[0-9]{1,20}([.,][0-9]{1,9})?")
 _ISO_TIME: Final = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d.*(?<!z)", re.ASCII)
 """Matches the cells that are read as ISO 8601 even if they do not fit the given format."""
+_COMPACT_TIME: Final = re.compile(r"\d{8}[Tt]")
+_SECONDS: Final = re.compile(r":\d\d:\d\d(?:[.,]\d+)?$")
 _SHORTHANDS: Final = {"%F": "%Y-%m-%d", "%T": "%H:%M:%S", "%R": "%H:%M", "%D": "%m/%d/%y", "%e": "%d"}
 """Expansions of the directives that `man strftime` describes but Python's strptime does not accept."""
 
@@ -113,17 +117,30 @@ def zones_in(heading: str) -> list[re.Match[str]]:
 
 
 def time_reader(form: str | None, zone: tzinfo | None, heading: str) -> ReadTime:
-    """Return a function that parses times in ISO 8601 or in `form`, a result of `checked_format`.
+    """Return a function that parses the times of one file, in the order of its rows.
 
+    They are in ISO 8601 or in `form`, a result of `checked_format`. Without one, any date with one meaning will do.
     A time that names no zone is interpreted in `zone`, or in a zone mentioned in `heading` (the column's name and
     unit). A local time that occurred twice is resolved to its first occurrence.
     """
     of_heading = zones_in(heading)
+    is_first = True
+    takes_whole_days = form is None
 
     def read(text: str) -> datetime:
+        nonlocal is_first, takes_whole_days
         if form in UNIX_UNITS and _UNIX_TIME.fullmatch(text):
             return _unix_time(text, form)
-        when, named = _time_and_zone(text.replace(MINUS, "-"), None if form in UNIX_UNITS else form)
+        text = text.replace(MINUS, "-")
+        if (found := _time_and_zone(text, None if form in UNIX_UNITS else form)) is None:
+            raise ValueError(_advice(text, form, is_first=is_first))
+        is_first = False
+        when, named = found
+        # After rows with a time of day, a bare date was probably cut off, and may even have lost a digit of its day.
+        if ":" in text or _COMPACT_TIME.match(text):
+            takes_whole_days = False
+        elif not takes_whole_days and form in {None, *UNIX_UNITS}:
+            raise ValueError("has no time of day, unlike the other times: add one, such as 00:00")
         if when.tzinfo is not None:
             return when
         if named is not None:
@@ -177,8 +194,8 @@ def _fitting_unit(text: str) -> str | None:
     return next((unit for unit, parts in UNIX_UNITS.items() if whole // parts in _UNIX_SECONDS), None)
 
 
-def _time_and_zone(text: str, form: str | None) -> tuple[datetime, re.Match[str] | None]:
-    """Parse `text`, and return the time and the regex match of its time zone.
+def _time_and_zone(text: str, form: str | None) -> tuple[datetime, re.Match[str] | None] | None:
+    """Parse `text`, and return the time and the regex match of its time zone, or None if there is no such time.
 
     The zone is matched separately only if `text` cannot be parsed as a whole. Otherwise the match is None.
     """
@@ -187,28 +204,60 @@ def _time_and_zone(text: str, form: str | None) -> tuple[datetime, re.Match[str]
         return when, None
     for named in reversed(list(ZONE.finditer(text[:100]))):
         # The two are equal if the format announces no zone.
-        if bare == form and named[0].startswith("-"):
+        if bare == form and named[0].startswith("-") and not _SECONDS.search(text, 0, named.start()):
             continue  # not necessarily a UTC offset: "-11:00" may be part of the range 10:00-11:00
         when = _parsed(text[: named.start()] + text[named.end() :], bare)
         if when is not None and when.tzinfo is None:
             return when, named
+    return None
+
+
+def _advice(text: str, form: str | None, *, is_first: bool) -> str:
+    """Say why `text` is no time in the format `form`, and what to do."""
     if unit := _fitting_unit(text):
-        raise ValueError(f"may be a Unix time: name its unit, as in --time-format {unit}")
-    if re.fullmatch(r"\d\d?:\d\d[\d:.]*( ?[AaPp][Mm])?|\d{1,4}[-./]\d\d?[-./]\d{1,4}", text):
-        raise ValueError(
+        return f"may be a Unix time: name its unit, as in --time-format {unit}"
+    if re.fullmatch(r"\d\d?:\d\d[\d:.]*( ?[AaPp][Mm])?", text):
+        return (
             "is not a time with a date: if date and time are separate columns, pass both, as in --time-column Date "
-            "--time-column Time; for whole days, say how they are written, as in --time-format '%Y-%m-%d'"
+            "--time-column Time"
         )
-    raise ValueError(
-        "is not a time such as 2026-03-01T08:15:00+01:00: say how times are written, "
-        "as in --time-format '%d.%m.%Y %H:%M', or correct it"
+    options = ", or ".join(
+        f"--time-format {shlex.quote(each)} for {order}"
+        for order, each in possible_formats(text).items()
+        if _fits(text, each)
     )
+    if not options:
+        return (
+            "is not a time such as 2026-03-01T08:15:00+01:00: say how times are written, "
+            "as in --time-format '%d.%m.%Y %H:%M', or correct it"
+        )
+    if not is_first:
+        # Earlier rows may be stored already, and another format could give them other dates.
+        return (
+            f"is not a time like those above it: correct it. If all times are written like this one, pass {options}, "
+            "and import into a new stream"
+        )
+    problem = "is not a time in the given format" if form else "is written in a way that has several meanings"
+    return f"{problem}: pass {options}"
+
+
+def _fits(text: str, form: str) -> bool:
+    try:
+        found = _time_and_zone(text, checked_format(form))
+    except ValueError:
+        return False
+    return found is not None
 
 
 def _parsed(text: str, form: str | None) -> datetime | None:
-    """Parse `text` in the format `form`, falling back to ISO 8601. Return None if both fail."""
+    """Parse `text` as ISO 8601, in the format `form`, or without one as a plain date. Return None if all fail."""
     if form is None:
-        return read_iso_time(text)
+        return read_iso_time(text) or read_plain_time(text)
+    # strptime knows neither `p.m.` nor more than six decimals.
+    if "%p" in form:
+        text = HALF_DAY.sub(r"\1m", text)
+    if ".%f" in form or ",%f" in form:
+        text = re.sub(r"(?<=:\d\d[.,]\d{6})\d+", "", text)
     # strptime refuses 24:00, so it is read as 00:00, and `days` is then 1.
     within_day, days = END_OF_DAY.subn("00", text, count=1)
     if (padded := _with_all_digits(within_day, form)) is not None:

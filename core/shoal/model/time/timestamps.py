@@ -125,6 +125,9 @@ def read_time_text(text: str) -> datetime | None:
 def read_iso_time(text: str) -> datetime | None:
     """Like `read_time_text`, but only for ISO 8601, so that a caller who knows the local zone can judge zone names."""
     text, days = END_OF_DAY.subn("00", text.upper(), count=1)
+    # Python skips whatever stands between six decimals and an offset, even PM.
+    if "M" in text:
+        return None
     try:
         return datetime.fromisoformat(text) + timedelta(days) if _ISO_START.match(text) else None
     except (ValueError, OverflowError):

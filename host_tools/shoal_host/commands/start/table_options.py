@@ -57,7 +57,7 @@ _OPTIONS = (
         "--time-format",
         metavar="FORMAT",
         type=_check_time_format,
-        help="How times are written if not as 2026-03-01T08:15:00Z, e.g. '%d.%m.%Y %H:%M' (see `man strftime`). "
+        help="How times are written if their dates are doubtful, e.g. '%m/%d/%Y %H:%M' (see `man strftime`). "
         "For Unix times, their unit: seconds, milliseconds, microseconds or nanoseconds.",
     ),
     click.option(

@@ -140,7 +140,11 @@ def test_a_time_is_stored_as_it_was_meant(send: Importer, cell: str, options: An
         ("10.07. 10:00", ("--time-format", "%d.%m. %H:%M"), "leaves out the year"),
         ("2026-07-10 01:00", ("--time-format", "%Y-%m-%d %I:%M"), "loses PM"),
         ("2026-07-10 01:00 PM", ("--time-format", "%Y-%m-%d %H:%M %p"), "loses PM"),
-        ("2026-07-10 01:00 PM", BERLIN, "has PM, which is not in the time format"),
+        (
+            "2026-07-10 01:00 PM",
+            ("--time-format", "%Y-%m-%d %H:%M", *BERLIN),
+            "has PM, which is not in the time format",
+        ),
         ("10.07.2026 10:00-11:00", ("--time-format", "%d.%m.%Y %H:%M", *BERLIN), "is not a time"),
         ("2026-07-10 10:00 IST", (), "ambiguous or unknown"),
         ("2026-07-10 10:00 CET", BERLIN, "contradicts --time-zone Europe/Berlin"),

@@ -149,9 +149,9 @@ TIMES = ("--time-column", "n")
         ),
         ('a,n\n1,"1,500"\n', NUMBERS, "'1,500' is ambiguous: pass --decimal comma if"),
         (
-            "a,n\n1,01.02.2026 08:15\n",
+            "a,n\n1,01.02. 08:15\n",
             TIMES,
-            "'01.02.2026 08:15' is not a time such as 2026-03-01T08:15:00+01:00",
+            "'01.02. 08:15' is not a time such as 2026-03-01T08:15:00+01:00",
         ),
         ("a,n\n1,2026-02-30T08:15Z\n", TIMES, "is not a time"),
         (
