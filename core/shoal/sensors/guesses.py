@@ -86,6 +86,12 @@ def guess(field: LatestField, stream: Surroundings) -> Guess:
     # Shelly names the component either in the topic or in the message.
     components = (stream.topic.part, *steps[:-1])
     known = guessed.known._replace(unit=guessed.known.unit or _unit(guessed.key, field, stream, components))
+    if (
+        known.unit == "ppm"
+        and not guessed.key.endswith("ppm")
+        and float(field.value) <= table.CO2_PERCENT_UP_TO
+    ):
+        known = known._replace(unit=None)
     if _is_diagnostic(guessed, field, stream, components):
         # The offset puts the field behind the well-known diagnostics, which are the battery and the radio link.
         known = known._replace(rank=max(known.rank, table.DIAGNOSTIC + 20))

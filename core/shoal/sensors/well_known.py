@@ -19,6 +19,8 @@ OTHER_DIAGNOSTIC: Final = 950
 ENVELOPE: Final = 960
 """The rank of what a network adds to a sensor's message."""
 LOW_BATTERY_PERCENT: Final = 15
+CO2_PERCENT_UP_TO: Final = 100
+"""Fresh air has 400 ppm of CO2. A reading up to this one may be a percentage, as in an incubator, and gets no unit."""
 
 Hazard = Literal["leak", "smoke", "gas", "carbon_monoxide"]
 

@@ -45,6 +45,12 @@ def summary(stream: ShownStream) -> str:
          "Water leak, Temperature, -Device temperature"),
         ("s", {"illuminance": 5, "occupancy": True}, "Occupancy, Illuminance"),
         ("air,room=a", {"Temperature": 20, "CO2": 600}, "CO2 ppm, Temperature"),
+        *(("s", {"co2": reading}, "CO2") for reading in (0, 1, 5.1, "5.1", 100)),
+        ("s", {"co2": 100.5, "co2_2": 5}, "CO2 ppm, Co2 2"),
+        ("lab/incubator/carbon_dioxide", 5, "CO2"),
+        ("s", {"co2_ppm": 0}, "CO2 ppm"),
+        ("s", {"CO2 (ppm)": 40, "ozone_ppm": 2}, "CO2 ppm, Ozone ppm ppm"),
+        ("s", {"co2_percent": 5}, "CO2 %"),
         ("s", {"linkquality": 9, "state": "ON", "depth": 4, "power": 0}, "Power, Depth, State, -Link quality"),
         ("s", {"temperature_calibration": 1, "depth": 2, "outdoorTemperature": 3},
          "Outdoor temperature, Depth, -Temperature calibration"),
@@ -245,3 +251,10 @@ def test_the_leak_detectors_of_rtl_433_are_recognised(name: str, value: int) -> 
 )
 def test_other_radios_are_no_detectors(data: dict[str, Any]) -> None:
     assert not any(each.hazard for each in show("radio/sensor-5", data).fields)
+
+
+@pytest.mark.parametrize(("declared", "wanted"), [("ppm", "ppm"), ("%", "%"), (None, None)])
+@pytest.mark.parametrize("name", ["co2", "value"])
+def test_little_co2_has_only_a_declared_unit(name: str, declared: str | None, wanted: str | None) -> None:
+    said = {name: FieldDescription(unit=declared, quantity="carbon_dioxide")}
+    assert show("lab/co2", {name: 5}, **said).fields[0].unit == wanted
