@@ -73,6 +73,7 @@ _SERIES_NEEDS: Final[dict[str, Capability]] = {
     "zone": "calendar-series",
     "increase": "calendar-series",
     "time_mean": "time-mean",
+    "offset": "series-offset",
 }
 
 
@@ -192,11 +193,12 @@ class RemoteStore(AsyncOnly):
         until: Moment | None = None,
         every: str | timedelta | None = None,
         zone: str | tzinfo | None = None,
+        offset: str | timedelta | None = None,
         increase: bool = False,
         time_mean: bool = False,
         consistency: Consistency | None = None,
     ) -> Series:
-        asked = SeriesRequest(stream, field, since, until, every, zone, increase, time_mean)
+        asked = SeriesRequest(stream, field, since, until, every, zone, increase, time_mean, offset)
         return warned_if_sampled(await _fetch_series(self._transport, asked, consistency))
 
     async def ask(self, method: str, path: str) -> dict[str, Any]:
@@ -227,6 +229,7 @@ async def _fetch_series(
         "until": times.get("until"),
         "every": asked.every_text(),
         "zone": asked.zone_name(),
+        "offset": asked.offset_text(),
         "increase": "true" if query.increase else None,
         "time_mean": "true" if query.time_mean else None,
     }

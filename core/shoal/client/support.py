@@ -47,6 +47,7 @@ _REFUSALS_OF_RELEASES: Final[Mapping[Capability, Callable[[ShoalError], bool]]] 
     "problem-alarms": lambda error: "'problem'" in error.detail,
     "roll-ups": lambda error: "unknown field `roll_up" in error.detail,
     "selector-changes": lambda error: lacks_field(error, "selector"),
+    "series-offset": lambda error: "is not a parameter" in error.detail,
     "skip-known": lambda error: (
         error.facts.get("pointer") == "skip_known" and "is not a parameter" in error.detail
     ),

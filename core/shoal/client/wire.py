@@ -198,6 +198,7 @@ class _SeriesPoint(msgspec.Struct, frozen=True, gc=False):
     last_epoch_us: int | None = None
     increase: float | None = None
     time_mean: float | None = None
+    reset: bool | None = None
 
 
 class SeriesBody(msgspec.Struct, frozen=True):

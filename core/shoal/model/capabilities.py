@@ -19,6 +19,7 @@ Capability = Literal[
     "problem-alarms",
     "roll-ups",
     "selector-changes",
+    "series-offset",
     "skip-known",
     "stream-waits",
     "time-mean",

@@ -220,13 +220,13 @@ class LocalStore:
         until: Moment | None = None,
         every: str | timedelta | None = None,
         zone: str | tzinfo | None = None,
+        offset: str | timedelta | None = None,
         increase: bool = False,
         time_mean: bool = False,
         consistency: Consistency | None = None,
     ) -> Series:
-        query = await SeriesRequest(stream, field, since, until, every, zone, increase, time_mean).query(
-            self.limits
-        )
+        asked = SeriesRequest(stream, field, since, until, every, zone, increase, time_mean, offset)
+        query = await asked.query(self.limits)
         await self._context.read_barrier(consistency)
         await check_bounds(self.streams, {"since": since, "until": until}, "local")
         return warned_if_sampled(await read_series(self.scans, query))

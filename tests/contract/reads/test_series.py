@@ -45,6 +45,32 @@ async def test_days_are_those_of_the_zone_and_have_their_increase(store):
     assert await store.series("meter", "kwh", every=24 * HOUR, zone=berlin, increase=True) == by_name
 
 
+async def test_shifts_begin_at_their_offset_on_the_clock_of_the_zone(store):
+    await record(store, range(100, 138))
+    shifts = {"every": "8h", "zone": "Europe/Berlin", "increase": True}
+    found = await store.series("meter", "kwh", offset="6h", **shifts)
+    assert [(each.time.isoformat()[8:], each.count, each.increase) for each in found.points] == [
+        ("25T22:00:00+02:00", 6, 6),
+        ("26T06:00:00+02:00", 8, 8),
+        ("26T14:00:00+02:00", 8, 8),
+        ("26T22:00:00+02:00", 9, 9),
+        ("27T06:00:00+01:00", 7, 6),
+    ]
+    assert await store.series("meter", "kwh", offset=-2 * HOUR, **shifts) == found
+
+
+async def test_a_point_says_whether_its_increase_assumes_a_reset(store):
+    await record(store, [100, 104, 3, 5], start=MIDNIGHT + HOUR / 2)
+    found = await store.series("meter", "kwh", every="1h", increase=True)
+    assert [(each.increase, each.reset) for each in found.points] == [
+        (0, False),
+        (4, False),
+        (3, True),
+        (2, False),
+    ]
+    assert {each.reset for each in (await store.series("meter", "kwh", every="1h")).points} == {None}
+
+
 async def test_a_time_mean_weights_each_value_by_how_long_it_held(store):
     await record(store, [2_000, 0], step=HOUR / 20)
     [point] = (await store.series("meter", "kwh", every="1h", time_mean=True)).points
@@ -89,7 +115,11 @@ async def test_roll_ups_stand_in_for_removed_events_and_say_when_they_are_too_co
     await store.retention.set("meter", max_count=1_000, roll_up_ms=3_600_000)
     assert (await store.streams.scavenge("meter", keep_versions=8, require_snapshot=False)).events == 112
     assert await store.series("meter", "kwh", **days) == before
-    for unfit in ({"every": "15m"}, {"every": "1d", "zone": "Asia/Kolkata"}):
+    for unfit in (
+        {"every": "15m"},
+        {"every": "1d", "zone": "Asia/Kolkata"},
+        {"every": "8h", "offset": "30m"},
+    ):
         found = await store.series("meter", "kwh", **unfit)
         assert (found.rolled_up_until, found.roll_up_us) == (MIDNIGHT + 28 * HOUR, 3_600 * 10**6)
         assert sum(each.count for each in found.points) == 120
@@ -113,6 +143,7 @@ async def test_a_wrong_argument_is_refused_by_its_name(store):
     wrong = [
         *(("every", each) for each in ("1y", "", "1m", 60, -HOUR, 0 * HOUR, timedelta(seconds=90))),
         *(("zone", each) for each in ("Mars/Olympus", "", 1, tzinfo())),
+        *(("offset", each) for each in ("6", "", 6, timedelta(seconds=90))),
         *(("since", "yesterday"), ("until", 1_729_893_600), ("increase", "false")),
         *(("field", None), ("stream", "")),
     ]

@@ -118,3 +118,44 @@ async def test_a_scavenge_outlasts_a_roll_up_that_takes_longer_than_a_call_may(n
     async with connect(node.url, timeout_ms=400) as store:
         done = await store.streams.scavenge_matching("*", keep_versions=1, require_snapshot=False)
     assert [each.events for each in done.streams] == [19]
+
+
+@pytest.mark.slow
+async def test_shifts_and_their_resets_are_printed_in_each_form(node, monkeypatch):
+    readings = [*range(100, 146), *range(30)]
+    times = (f"{START + timedelta(hours=hour, minutes=30):%FT%TZ}" for hour in range(len(readings)))
+    events = (
+        {"event_type": "t", "data": {"n": n}, "occurred_at": at}
+        for n, at in zip(readings, times, strict=True)
+    )
+    await node.append("press", *events)
+    monkeypatch.setattr(series, "PART_INTERVALS", 1)
+    command = (
+        "series",
+        "press",
+        "n",
+        "--every",
+        "8h",
+        "--offset",
+        "-2h",
+        "--zone",
+        "Europe/Berlin",
+        "--increase",
+    )
+    done = await shoal(*command)
+    rows = [line.split("\t") for line in done.stdout.splitlines()]
+    assert [(row[0], *row[5:]) for row in (rows[0], *rows[6:9])] == [
+        ("time", "count", "increase", "reset"),
+        ("2026-03-28 14:00:00+01:00", "8", "8", ""),
+        ("2026-03-28 22:00:00+01:00", "7", "6", "assumed"),
+        ("2026-03-29 06:00:00+02:00", "8", "8", ""),
+    ]
+    assert "the counter fell in 1 of the intervals" in done.stderr
+    points = json.loads((await shoal(*command, "--json")).stdout)["points"]
+    assert [each["time"] for each in points if each["reset"]] == ["2026-03-28T22:00:00+01:00"]
+    query = "stream=press&field=n&every=8h&offset=6h&zone=Europe/Berlin&increase=true&format=csv"
+    served = (await node.call("GET", f"/v1/series?{query}")).body.decode()
+    assert (await shoal(*command, "--csv")).stdout.splitlines() == served.splitlines()
+    quiet = await shoal(*command, "--until", "2026-03-27")
+    assert ("reset" in quiet.stdout, quiet.stderr) == (False, "")
+    assert "--offset needs --every" in (await shoal(*command[:3], "--offset", "6h", code=2)).stderr

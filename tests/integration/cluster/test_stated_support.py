@@ -41,6 +41,11 @@ CALLS = {
         InvalidRequest,
         "unknown field `selector`",
     ),
+    "series-offset": (
+        lambda store: store.series("s", "n", every="8h", offset="6h"),
+        InvalidRequest,
+        "is not a parameter",
+    ),
     "stream-waits": (
         lambda store: store.subscriptions.wait_for("s", 1, stream_id="t"),
         InvalidRequest,
@@ -86,7 +91,7 @@ async def test_the_text_of_an_error_matters_only_if_the_node_states_nothing(capa
     others = ", ".join(set(get_args(Capability)) - {capability})
     assert "update" in (await error_from(call, released, None)).detail
     assert "update" in (await error_from(call, reworded, others)).detail
-    assert (await error_from(call, released, f"future, {capability}")).detail == text
+    assert (await error_from(call, released, f"future, {others}, {capability}")).detail == text
     assert (await error_from(call, reworded, None)).detail == "non"
 
 

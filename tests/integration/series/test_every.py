@@ -1,4 +1,4 @@
-"""The parameters `every`, `zone` and `increase` of `GET /v1/series`."""
+"""The parameters `every`, `zone`, `offset` and `increase` of `GET /v1/series`."""
 
 from __future__ import annotations
 
@@ -63,6 +63,8 @@ async def test_the_readings_before_the_range_are_the_baseline(node, since, expec
 async def test_each_stream_is_a_counter_of_its_own(node):
     assert increases((await get(node, f"type=t&{DAYS}")).json) == [0, 1010, 303, 909, 0]
     assert increases((await get(node, "type=t&field=kwh&increase=true&points=1")).json) == [2222]
+    merged = (await get(node, f"type=t&{DAYS}")).json
+    assert [point["reset"] for point in merged["points"]] == [False, False, False, True, False]
     page = (await get(node, f"stream_pattern=meter-*&{DAYS}")).json
     assert [sum(increases(each)) for each in page["series"]] == [22, 2200]
     assert page["interval_us"] == 86_400 * 10**6
@@ -70,7 +72,11 @@ async def test_each_stream_is_a_counter_of_its_own(node):
 
 async def test_a_table_has_the_increase_only_on_request(node):
     lines = (await get(node, f"stream=meter-a&{DAYS}&format=csv")).body.decode().splitlines()
-    assert [line.split(",")[-2] for line in lines[:3]] == ["increase", "0.0", "10.0"]
+    assert lines[0].endswith(",sampled,increase,reset,local_time")
+    assert [line.split(",")[8] for line in lines[1:3]] == ["0.0", "10.0"]
+    assert [line.split(",")[9] for line in lines[1:]] == ["false", "false", "false", "true", "false"]
+    before_the_reset = await get(node, f"stream=meter-a&{DAYS}&format=csv&until=2026-10-24T00:00:00Z")
+    assert before_the_reset.body.decode().splitlines()[0].endswith(",sampled,increase,local_time")
     assert b"increase" not in (await get(node, "stream=meter-a&field=kwh&every=1d&format=csv")).body
 
 
@@ -84,6 +90,9 @@ async def test_a_table_has_the_increase_only_on_request(node):
             for each in ("Mars/Base", "Europe", "../UTC", "/UTC", "zone.tab", "__init__/x", "a%00", "x" * 200)
         ),
         ("zone=UTC", "zone"),
+        ("offset=6h", "offset"),
+        *((f"every=8h&offset={each}", "offset") for each in ("6", "1.5h", "6:00", "1mo", "30s", "h", "--6h")),
+        *((f"every=1mo&offset={each}", "offset") for each in ("28d", "-4w")),
         ("states=true&increase=true", "increase"),
     ],
 )

@@ -211,3 +211,77 @@ async def test_level_4_keeps_the_first_format_and_has_no_mending(tmp_path, monke
         assert (await board.column("increase"), await board.column("time_mean")) == ([1, 2, 2], [None] * 3)
         for change in ({"valid": [0, 1]}, {"continues": "t"}):
             assert "shoal cluster confirm" in (await board.mend(**change)).json["detail"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
+async def test_the_hours_of_resets_are_marked_and_those_of_false_readings_are_not(board, seed):
+    random = Random(seed)
+    # The resets lie at the start, in the middle and at the end of their hours.
+    resets = {hour: random.choice([1, 3, 31, 57, 59]) for hour in random.sample(range(2, 70, 3), 9)}
+    readings, meter = {}, 5_000
+    for minute in range(1, 3 * DAY, 2):
+        hour, within = divmod(minute, 60)
+        meter = random.randint(0, 3) if resets.get(hour) == within else meter + random.randint(1, 4)
+        is_false = hour % 3 == 0 and hour > 0 and within == 45
+        readings[minute] = random.choice([0, meter - 1, 2**32]) if is_false else meter
+    await board.record(readings)
+    for _ in ("events", "roll-ups"):
+        assert await board.column("reset") == [hour in resets for hour in range(72)]
+        shifts = {(hour + 2) // 8 for hour in resets}
+        assert await board.column("reset", "stream=s&every=8h&offset=6h") == [n in shifts for n in range(10)]
+        for hour in resets:
+            query = f"stream=s&points=1&from={at(60 * hour)}&until={at(60 * hour + 60) - 1}"
+            assert await board.column("reset", query) == [True]
+        await board.roll_up()
+
+
+@pytest.mark.parametrize(("total", "marks"), [(600, [False, True, False]), (6_000, [False] * 3)])
+async def test_a_night_of_zeros_is_marked_unless_it_is_known_to_be_false(board, total, marks):
+    await board.record({10: total, 20: total + 1} | dict.fromkeys(range(70, 120, 5), 0) | {130: total + 2})
+    assert await board.column("reset") == marks
+    await board.mend(valid=[1, None])
+    assert (await board.column("increase"), await board.column("reset")) == ([1, 1], [False, False])
+
+
+@pytest.mark.parametrize(
+    ("new", "is_reset"), [([*range(5, 55)], False), ([*range(900, 925), *range(25)], True)]
+)
+async def test_a_change_of_meters_is_no_reset_and_hides_none(board, new, is_reset):
+    await board.record(dict(enumerate(range(100, 150))), "old")
+    await board.record(dict(enumerate(new, 50)))
+    await board.mend(continues="old")
+    [point] = (await board.series("stream=s&every=1d"))["points"]
+    assert (point["increase"], point["reset"]) == (98 - is_reset, is_reset)
+
+
+async def test_roll_ups_of_the_first_format_know_their_resets(tmp_path, monkeypatch):
+    monkeypatch.setattr(feature_level, "LATEST_LEVEL", 4)
+    async with running(tmp_path) as board:
+        await board.record({1: 100.1, 30: 101.3, 59: 0, 70: 103, 130: 104, 140: 7, 150: 9, 190: 12})
+        await board.roll_up()
+        assert await board.column("reset") == [False, False, True, False]
+
+
+@pytest.mark.slow
+async def test_a_shift_has_the_values_of_its_own_hours(board):
+    power, energy, watts_in, used_in = plug(Random(0))
+    await board.record(power, "power")
+    await board.record(energy, "energy")
+    shifts = "every=8h&offset=6h&zone=%2B01:00"
+    hours = [
+        range(start, start + 8) for start in sorted({(minute // 60 + 3) // 8 * 8 - 3 for minute in power})
+    ]
+    values = [[watts for minute, watts in power.items() if minute // 60 in each] for each in hours]
+    means = [fmean(watts for hour in each for watts in watts_in[hour]) for each in hours]
+    for _ in ("events", "roll-ups"):
+        points = (await board.series(f"stream=power&{shifts}"))["points"]
+        assert [(each["min"], each["max"], each["count"], each["last"]) for each in points] == [
+            (min(each), max(each), len(each), each[-1]) for each in values
+        ]
+        # The last value holds beyond the end of the simulation.
+        assert [each["time_mean"] for each in points[:-1]] == pytest.approx(means[:-1])
+        used = await board.column("increase", f"stream=energy&{shifts}")
+        assert used == [sum(used_in[hour] for hour in each) for each in hours]
+        await board.roll_up("power")
+        await board.roll_up("energy")

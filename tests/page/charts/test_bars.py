@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import re
 from datetime import UTC, datetime, timedelta
 
@@ -168,3 +169,32 @@ def test_states_are_shown_in_their_words(page, visit, store) -> None:
     expect(page.locator("text.inside.inactive")).to_have_text("closed")
     page.locator(".plot > svg").press("Home")
     expect(page.locator(".tip b")).to_have_text("open")
+
+
+def test_an_assumed_reset_is_shown_on_bars_tiles_and_in_the_file(page, visit, store, describe) -> None:
+    readings = {600: 100, 540: 102, 480: 106, 420: 0, 360: 0, 300: 0, 240: 5, 180: 9, 120: 3, 60: 4}
+    record(store, "meter", "read", [(ago, {"total": total}) for ago, total in readings.items()])
+    describe("meter", "Meter", "total", METER)
+    visit("chart?stream=meter&field=total&range=Day")
+    expect(page.locator(".plot .reset")).to_have_count(2)
+    assert [at for at, tip in enumerate(read_bars(page)) if tip.endswith(" kWh, reset assumed")] == [3, 8]
+    check_view(page, "chart-resets")
+    with page.expect_download() as download:
+        press(page, "Download CSV")
+    rows = [*csv.DictReader(download.value.path().read_text("utf-8-sig").splitlines())]
+    assert [row["increase"] for row in rows if row["reset"] == "true"] == ["0", "3"]
+    assert [*rows[0]][-3:] == ["increase", "reset", "local_time"]
+    page.set_viewport_size({"width": 1366, "height": 768})
+    visit("now?range=Day")
+    expect(page.locator(".tile", has_text="Meter")).to_contain_text("Reset assumed.")
+    check_view(page, "tile-resets")
+    visit("chart?stream=meter&field=total&range=Hour")
+    expect(page.locator(".chart")).not_to_contain_text("Reset assumed.")
+
+
+def test_co2_has_ppm_only_while_its_reading_cannot_be_a_percentage(page, visit, store) -> None:
+    for ago, reading, shown in ((9, 0, "0"), (5, 640, "640 ppm")):
+        record(store, "room", "read", [(ago, {"co2": reading})])
+        visit("chart?stream=room&field=co2&range=Hour")
+        page.reload()
+        expect(page.locator(".values strong")).to_have_text(shown)

@@ -2,6 +2,7 @@
 
 They follow the zone's wall clock, and never depend on the requested range. Multiples of minutes, hours and days count
 from 1970, weeks from the Monday before, and months from the year 0, so that `3mo` gives quarters.
+The parameter `offset` moves all starts on the wall clock. Here it is called *shift*, since a zone has an offset too.
 """
 
 from __future__ import annotations
@@ -23,12 +24,14 @@ _UNITS_US: Final = {"m": _HOUR_US // 60, "h": _HOUR_US, "d": _DAY_US, "w": 7 * _
 _MONDAY_US: Final = -3 * _DAY_US
 """The Monday before 1 January 1970, which was a Thursday."""
 _EVERY: Final = re.compile(r"([1-9][0-9]{0,5})(mo|[mhdw])")
+_SHIFT: Final = re.compile(r"0|[+-]?(?:[0-9]{1,10}[mhdw]){1,4}")
+_SHORTEST_MONTH_US: Final = 28 * _DAY_US
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
 
 
 class Every(NamedTuple):
-    """Intervals of `multiple` times `unit` in `zone`.
+    """Intervals of `multiple` times `unit` in `zone`, which begin `shift_us` later on its wall clock.
 
     An interval of more than an hour begins when the wall clock first reaches its start, so a day may have 23 or 25
     hours. Shorter ones also end when the clock is changed, so that an hour which is repeated has its own points.
@@ -37,6 +40,7 @@ class Every(NamedTuple):
     multiple: int
     unit: str
     zone: tzinfo = UTC
+    shift_us: int = 0
 
     @property
     def length_us(self) -> int:
@@ -48,7 +52,7 @@ class Every(NamedTuple):
         offset_us = self._offset_us(time_us)
         length_us = self.length_us
         if length_us <= _HOUR_US:
-            start_us = time_us - (time_us + offset_us) % length_us
+            start_us = time_us - (time_us + offset_us - self.shift_us) % length_us
             end_us = start_us + length_us
             if self._offset_us(start_us) != offset_us:
                 start_us = self._change_us(start_us, time_us)
@@ -83,12 +87,12 @@ class Every(NamedTuple):
         """Return the number of the interval in which the wall clock shows `wall_us`."""
         if self.unit != "mo":
             return (wall_us - self._origin_us) // self.length_us
-        day = _EPOCH + min(max(wall_us, EARLIEST_US), LATEST_US) * _MICROSECOND
+        day = _EPOCH + min(max(wall_us - self.shift_us, EARLIEST_US), LATEST_US) * _MICROSECOND
         return (day.year * 12 + day.month - 1) // self.multiple
 
     @property
     def _origin_us(self) -> int:
-        return _MONDAY_US if self.unit == "w" else 0
+        return self.shift_us + (_MONDAY_US if self.unit == "w" else 0)
 
     def _start_us(self, index: int) -> int:
         """Return the first moment at which the wall clock has reached the interval with the number `index`."""
@@ -96,7 +100,7 @@ class Every(NamedTuple):
             year, month = divmod(index * self.multiple, 12)
             if (year, month) <= (date.min.year, 0) or year > date.max.year:
                 return LATEST_US + 1 if year > date.max.year else EARLIEST_US
-            wall_us = (date(year, month + 1, 1) - _EPOCH.date()).days * _DAY_US
+            wall_us = (date(year, month + 1, 1) - _EPOCH.date()).days * _DAY_US + self.shift_us
         else:
             wall_us = self._origin_us + index * self.length_us
         # No zone is a whole day away from UTC, so these are the offsets before and after the wanted moment.
@@ -122,8 +126,8 @@ class Every(NamedTuple):
         return moments[bisect_left(moments, 1, key=lambda each: self._offset_us(each) != old_us)]
 
 
-def parse_every(text: str, zone: tzinfo = UTC) -> Every:
-    """Parse a length such as `15m` or `1mo`. Raises InvalidRequest."""
+def parse_every(text: str, zone: tzinfo = UTC, offset: str | None = None) -> Every:
+    """Parse a length such as `15m` or `1mo`, and an offset such as `6h30m` or `-2h`. Raises InvalidRequest."""
     parts = _EVERY.fullmatch(text)
     if parts is None:
         raise InvalidRequest(
@@ -131,4 +135,22 @@ def parse_every(text: str, zone: tzinfo = UTC) -> Every:
             f"such as 15m or 1d, not {text!r:.40}",
             pointer="every",
         )
-    return Every(int(parts[1]), parts[2], zone)
+    shift_us = 0 if offset is None else _parse_shift(offset)
+    if parts[2] == "mo" and abs(shift_us) >= _SHORTEST_MONTH_US:
+        raise InvalidRequest(
+            "the offset of months must be less than 28 days, or they would begin on varying days: "
+            "count back from the next month instead, as in -2d",
+            pointer="offset",
+        )
+    return Every(int(parts[1]), parts[2], zone, shift_us)
+
+
+def _parse_shift(text: str) -> int:
+    if not _SHIFT.fullmatch(text):
+        raise InvalidRequest(
+            "offset must be whole numbers with the units m (minutes), h, d or w, "
+            f"such as 6h, 5h45m or -2h, not {text!r:.40}",
+            pointer="offset",
+        )
+    length_us = sum(int(number) * _UNITS_US[unit] for number, unit in re.findall(r"(\d+)(\D)", text))
+    return -length_us if text.startswith("-") else length_us

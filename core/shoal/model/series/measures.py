@@ -28,7 +28,7 @@ from shoal.model.time.timestamps import Span
 
 
 def with_increases(series: Series, intervals: Intervals, earlier: Run, later: Run) -> Series:
-    """Add how much a counter grew in each interval, and the time that these amounts cover."""
+    """Add how much a counter grew in each interval, where it was reset, and the time that these amounts cover."""
     marks, starts_us = zip(*_assigned(series, intervals, without_blanks(earlier), later), strict=True)
     # For each interval, collect its readings, preceded by the one from which its growth is measured. `true_readings`
     # leaves out glitches, such as the 0 in 500, 0, 501.
@@ -38,7 +38,8 @@ def with_increases(series: Series, intervals: Intervals, earlier: Run, later: Ru
             counted.setdefault(starts_us[index], [marks[before]]).append(marks[index])
     increases = dict.fromkeys(series.points, 0.0) | {at: _growth(each) for at, each in counted.items()}
     covered = Span(counted[min(counted)][0].time_us, counted[max(counted)][-1].time_us) if counted else None
-    return series._replace(increases=increases, covered=covered)
+    resets = frozenset(at for at, each in counted.items() if any(map(RunMark.is_reset_after, each[1:], each)))
+    return series._replace(increases=increases, resets=resets, covered=covered)
 
 
 def _assigned(
@@ -163,6 +164,7 @@ class Total:
         self._means: dict[int, float] = defaultdict(float)
         self._sensors: Counter[int] = Counter()
         self._ends_us: list[int] = []
+        self._resets: set[int] = set()
 
     def add(self, one: Series) -> None:
         """Add a series that has the same intervals as the others."""
@@ -170,6 +172,7 @@ class Total:
         self._merged = self._merged.then(one)
         self._sensors.update(one.points.keys())
         self._ends_us += one.covered or ()
+        self._resets |= one.resets
         for start_us, increase in one.increases.items():
             self._increases[start_us] += increase
         for start_us in one.points:
@@ -186,4 +189,6 @@ class Total:
             return found._replace(sampled=True)
         means = {at: total / self._sensors[at] for at, total in self._means.items() if math.isfinite(total)}
         covered = Span(min(ends_us), max(ends_us)) if ends_us else None
-        return found._replace(increases=dict(self._increases), time_means=means, covered=covered)
+        return found._replace(
+            increases=dict(self._increases), resets=frozenset(self._resets), time_means=means, covered=covered
+        )

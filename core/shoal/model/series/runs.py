@@ -82,6 +82,11 @@ class RunMark(NamedTuple):
         # After a reset, the increase is the new value, or 0 if that is negative.
         return before.value - min(self.value, 0.0) if _is_reset(before.value, self.value) else 0.0
 
+    def is_reset_after(self, before: RunMark) -> bool:
+        """Whether the increase since `before` assumes a reset."""
+        # Each reset has a positive extra. The only other extra is that of a change of meters, which is never summed up.
+        return not self.is_first and self.extra_after(before) > 0
+
 
 Run = tuple[RunMark, ...]
 
@@ -130,7 +135,9 @@ def joined(runs: Iterable[Iterable[RunMark]], *, is_counter: bool = True) -> Run
     marks = (*chain.from_iterable(runs),)
     readings = without_blanks(marks)
     if is_counter or len(readings) < 2:
-        run = _reduced(readings, 0, len(readings))
+        # Each meter is reduced by itself, so that the step to the next one is not later taken for a reset.
+        cuts = [0, *(at for at, mark in enumerate(readings) if at and mark.is_first), len(readings)]
+        run = (*chain.from_iterable(_reduced(readings, start, stop) for start, stop in pairwise(cuts)),)
     else:
         run = (readings[0], RunMark(*readings[-1][:2], math.nan, *integral(readings)))
     if len(readings) == len(marks):
@@ -177,12 +184,12 @@ def settled(runs: Sequence[Run]) -> Iterator[Run]:
 
 def summed_up(marks: Run) -> RunMark:
     """Return the last mark with the sums of all steps, so that it can directly follow the first one."""
-    _, values, extras, _, _, firsts = zip(*marks, strict=True)
+    _, values, extras, *_ = zip(*marks, strict=True)
     # Begin with the extras of the steps that are summed up already.
     extra = sum(filter(None, extras[1:]), 0.0)
-    # Single steps add an extra only at a reset or a change of meters. Without these, or if NaN says that no extra is
-    # wanted, skip the slow search for false readings.
-    if any(firsts) or not (math.isnan(extra) or _is_calm([*values])):
+    # Single steps add an extra only at a reset. Without one, or if NaN says that no extra is wanted, skip the slow
+    # search for false readings.
+    if not (math.isnan(extra) or _is_calm([*values])):
         true_marks = [marks[index] for index in true_readings(marks)]
         extra = sum(map(RunMark.extra_after, true_marks[1:], true_marks), 0.0)
     return RunMark(marks[-1].time_us, marks[-1].value, extra, *integral(marks))

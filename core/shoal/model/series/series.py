@@ -193,6 +193,8 @@ class Series(NamedTuple):
     # Each is the first *blank* (a reading such as null) after a point's last value, or after the value before the
     # range. They are computed only together with `time_means`.
     gaps_from_us: tuple[int, ...] = ()
+    # These are the starts of the intervals whose increase assumes that the counter was reset.
+    resets: frozenset[int] = frozenset()
 
     def readings(self) -> list[tuple[int, Run]]:
         """Return the items of `runs` without their blanks."""
@@ -210,8 +212,8 @@ class Series(NamedTuple):
         # has it. In a tie, the step whose roll-ups end later is taken.
         coarser_step = max(self, later, key=lambda each: (each.roll_up_us or 0, each.rolled_up_until_us or 0))
         # The fields that are not named below come from `later`. Its `rest_us` says where to continue, and all steps
-        # have the same `interval_us` and `span`. `increases`, `covered`, `time_means` and `gaps_from_us` need no
-        # merging, because they are computed from `runs` after the last step.
+        # have the same `interval_us` and `span`. `increases`, `resets`, `covered`, `time_means` and `gaps_from_us`
+        # need no merging, because they are computed from `runs` after the last step.
         return later._replace(
             points=points,
             runs=runs,

@@ -14,6 +14,9 @@ class SeriesPoint(msgspec.Struct, frozen=True, gc=False):
     since 1970. `last_epoch_us` is the time of `last`. `increase` is None unless it was requested and the series is
     exact. `mean` is None if the sum is too large for a float. `time_mean` weights each value by how long it held. It
     is None in the same cases as `increase`, and also if the point includes a roll-up from before feature level 5.
+
+    `reset` says whether the counter fell in this interval, and is assumed to have begun again at 0. It is None without
+    an `increase`, and from a node before 0.10.0.
     """
 
     time: datetime
@@ -26,6 +29,7 @@ class SeriesPoint(msgspec.Struct, frozen=True, gc=False):
     count: int
     increase: float | None = None
     time_mean: float | None = None
+    reset: bool | None = None
 
 
 class Series(msgspec.Struct, frozen=True, kw_only=True):

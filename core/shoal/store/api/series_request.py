@@ -42,6 +42,7 @@ class SeriesRequest(NamedTuple):
     zone: str | tzinfo | None
     increase: bool
     time_mean: bool = False
+    offset: str | timedelta | None = None
 
     async def query(self, limits: Limits) -> SeriesQuery:
         """Validate the arguments, and convert them as the HTTP route does. Raises InvalidRequest."""
@@ -53,7 +54,7 @@ class SeriesRequest(NamedTuple):
             None if self.since is None else parse_timestamp(self.since, "since"),
             None if self.until is None else parse_timestamp(self.until, "until"),
             POINTS,
-            every=await calendar(self.every_text(), self.zone_name()),
+            every=await calendar(self.every_text(), self.zone_name(), self.offset_text()),
             increase=flag("increase", self.increase),
             time_mean=flag("time_mean", self.time_mean),
         )
@@ -72,6 +73,18 @@ class SeriesRequest(NamedTuple):
             pointer="every",
         )
 
+    def offset_text(self) -> str | None:
+        """Return `offset` as text. Raises InvalidRequest."""
+        offset = self.offset
+        if offset is None or isinstance(offset, str):
+            return offset
+        if isinstance(offset, timedelta) and not offset % _UNITS["m"]:
+            return f"{offset // _UNITS['m']}m"
+        raise InvalidRequest(
+            f"offset must be a text such as '6h', or a timedelta of whole minutes, not {offset!r:.60}",
+            pointer="offset",
+        )
+
     def zone_name(self) -> str | None:
         """Return `zone` as a name or an offset. Raises InvalidRequest."""
         zone = self.zone
@@ -88,15 +101,17 @@ class SeriesRequest(NamedTuple):
         )
 
 
-async def calendar(every: str | None, zone: str | None) -> Every | None:
-    """Return the intervals that the parameters `every` and `zone` of a series name. Raises InvalidRequest."""
+async def calendar(every: str | None, zone: str | None, offset: str | None) -> Every | None:
+    """Return the intervals that these parameters of a series name. Raises InvalidRequest."""
     if every is None:
-        if zone is not None:
-            raise InvalidRequest(
-                "a zone applies only to intervals of the calendar: add every, such as 1d", pointer="zone"
-            )
-        return None
-    return parse_every(every, UTC if zone is None else await asyncio.to_thread(parse_zone, zone, "zone"))
+        if zone is None and offset is None:
+            return None
+        name = "offset" if zone is None else "zone"
+        raise InvalidRequest(
+            f"the {name} applies only to intervals of the calendar: add every, such as 1d", pointer=name
+        )
+    local = UTC if zone is None else await asyncio.to_thread(parse_zone, zone, "zone")
+    return parse_every(every, local, offset)
 
 
 def local_time(epoch_us: int, query: SeriesQuery) -> datetime:

@@ -191,6 +191,7 @@ class Store(Protocol):
         until: Moment | None = None,
         every: str | timedelta | None = None,
         zone: str | tzinfo | None = None,
+        offset: str | timedelta | None = None,
         increase: bool = False,
         time_mean: bool = False,
         consistency: Consistency | None = None,
@@ -204,7 +205,9 @@ class Store(Protocol):
           calendar, at most 50,000. Without it, the range is divided into 200 intervals.
         - `zone` is the time zone of that calendar (default: UTC): a name such as "Europe/Berlin", a ZoneInfo, or a
           `datetime.timezone`.
-        - `increase` adds to each point how much a counter grew in the interval.
+        - `offset` moves the start of each interval on the zone's clock: "6h", "5h45m", "-2h", or a timedelta. With
+          `every="8h"`, "6h" gives shifts that begin at 06:00, 14:00 and 22:00.
+        - `increase` adds to each point how much a counter grew in the interval, and whether that assumes a `reset`.
         - `time_mean` adds the mean in which each value counts until the next reading, and for 25 hours at most.
 
         The first request for a long series builds its summaries. An embedded store waits for them, and a remote store

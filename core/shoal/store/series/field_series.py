@@ -29,6 +29,7 @@ async def read_series(scans: LocalScans, query: SeriesQuery) -> Series:
             count=each.events,
             increase=increases.get(start_us),
             time_mean=found.time_means.get(start_us),
+            reset=start_us in found.resets if start_us in increases else None,
         )
         for start_us, each in found.points.items()
     )

@@ -46,6 +46,7 @@ _Read = Callable[..., Awaitable[Series]]
     epilog=examples(
         "shoal series home/attic temperature --every 1d --since 30d",
         "shoal series meter kwh --every 1mo --increase --zone Europe/Berlin --csv",
+        "shoal series press parts --every 8h --offset 6h --increase --zone Europe/Berlin",
     )
 )
 @click.argument("stream_id", metavar="STREAM", type=NAME)
@@ -57,6 +58,11 @@ _Read = Callable[..., Awaitable[Series]]
     "--zone",
     metavar="ZONE",
     help="The time zone of intervals and times, such as Europe/Berlin.  [default: UTC]",
+)
+@click.option(
+    "--offset",
+    metavar="LENGTH",
+    help="Begin the intervals this much later on the zone's clock, as for shifts: 6h, 5h45m, -2h.",
 )
 @click.option("--increase", is_flag=True, help="Add how much a counter grew in each interval.")
 @click.option("--time-mean", is_flag=True, help="Add the mean that weights each value by how long it held.")
@@ -79,6 +85,7 @@ def series(
     *,
     every: str | None,
     zone: str | None,
+    offset: str | None,
     increase: bool,
     time_mean: bool,
     since: str | None,
@@ -94,10 +101,11 @@ def series(
     """
     if as_csv and as_json:
         raise click.UsageError("pass --csv or --json, not both")
-    if zone is not None and every is None:
-        raise click.UsageError("--zone needs --every, such as --every 1d")
+    for option, value in (("--zone", zone), ("--offset", offset)):
+        if value is not None and every is None:
+            raise click.UsageError(f"{option} needs --every, such as --every 1d")
     local = UTC if zone is None else parse_zone(zone, "--zone")
-    calendar = None if every is None else parse_every(every, local)
+    calendar = None if every is None else parse_every(every, local, offset)
     asked = Span(_time(since, "since", local, EARLIEST_US), _time(until, "until", local, LATEST_US))
     if asked.since_us > asked.until_us:
         raise click.UsageError("--since is later than --until")
@@ -111,7 +119,8 @@ def series(
             await store.streams.read_page(stream_id, None, 1)  # it raises for a stream that does not exist
         if calendar is None:
             return found
-        return await _in_parts(partial(read, every=every, zone=zone, **measures), found, asked, calendar)
+        read_part = partial(read, every=every, zone=zone, offset=offset, **measures)
+        return await _in_parts(read_part, found, asked, calendar)
 
     with ProgressBar("reading the series") as work, warnings.catch_warnings():
         warnings.simplefilter("ignore", SampledSeriesWarning)
@@ -122,6 +131,8 @@ def series(
         _print_csv(stream_id, found, measures, has_zone=zone is not None)
     else:
         columns = ["min", "max", "mean", "last", "count", *filter(measures.get, measures)]
+        if any(each.reset for each in found.points):
+            columns.append("reset")
         print_table(["time", *columns], (_row(each, columns) for each in found.points))
     for remark in _remarks(found, field):
         note(one_line(remark))
@@ -169,16 +180,24 @@ async def _in_parts(read: _Read, overview: Series, asked: Span, every: Every) ->
 
 
 def _row(point: SeriesPoint, columns: list[str]) -> list[str]:
-    values = (getattr(point, name) for name in columns)
-    return [
-        point.time.isoformat(" ", "seconds"),
-        *("" if each is None else f"{each:.10g}" for each in values),
-    ]
+    return [point.time.isoformat(" ", "seconds"), *(_cell(getattr(point, name)) for name in columns)]
+
+
+def _cell(value: float | None) -> str:
+    if isinstance(value, bool):
+        return "assumed" if value else ""
+    return "" if value is None else f"{value:.10g}"
 
 
 def _print_csv(stream_id: str, found: Series, measures: dict[str, bool], *, has_zone: bool) -> None:
     """Print the columns that the HTTP route has."""
-    wanted = {**measures, "roll_up_us": found.roll_up_us, "lost": found.lost, "local_time": has_zone}
+    wanted = {
+        **measures,
+        "roll_up_us": found.roll_up_us,
+        "lost": found.lost,
+        "reset": any(each.reset for each in found.points),
+        "local_time": has_zone,
+    }
     added = [name for name in wanted if wanted[name]]
     table = CsvWriter(
         ("stream_id", "time", "min", "max", "mean", "last", "count", "sampled", *added), bom=False
@@ -190,6 +209,7 @@ def _print_csv(stream_id: str, found: Series, measures: dict[str, bool], *, has_
             "time_mean": each.time_mean,
             "roll_up_us": found.roll_up_us if is_rolled_up else None,
             "lost": found.lost,
+            "reset": each.reset,
             "local_time": wall_clock(each.time),
         }
         values = (each.min, each.max, each.mean, each.last, each.count, False)
@@ -205,6 +225,11 @@ def _remarks(found: Series, field: str) -> Iterator[str]:
         yield (
             f"until {found.rolled_up_until:%Y-%m-%d %H:%M}, the values come from roll-ups of "
             f"{duration(found.roll_up_us // 1_000)}, which do not fit into these intervals"
+        )
+    if resets := sum(bool(each.reset) for each in found.points):
+        yield (
+            f"the counter fell in {resets:,} of the intervals, and is assumed to have begun again at 0. If it only "
+            "sent false zeros, the increase after them is too high: see `shoal manual reference/series`"
         )
     if found.ignored:
         yield f"overrides take out {found.ignored:,} of the readings"

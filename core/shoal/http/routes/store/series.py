@@ -34,7 +34,7 @@ from shoal.http.protocol.routing import Response, RouteTable
 from shoal.model.descriptions.overrides import FieldChange, changed_field, sieve_of
 from shoal.model.encoding.names import check_event_type, check_text
 from shoal.model.series.latest import StreamSearch
-from shoal.model.series.series import Fields, Intervals, Series, SeriesQuery, Summary, field_path
+from shoal.model.series.series import Fields, Intervals, Series, SeriesQuery, field_path
 from shoal.model.series.sieve import Sieve
 from shoal.model.time.timestamps import Span, parse_timestamp
 from shoal.store.api.series_request import calendar, local_time
@@ -74,7 +74,8 @@ class SeriesRead(ReadQuery, frozen=True, kw_only=True):
     minimum and the maximum. `previous` asks for the last value before `from`.
 
     `every`, such as `15m`, `1h`, `1d`, `1w` or `1mo`, replaces `points` by at most 50,000 intervals of the calendar in
-    `zone`, which is UTC by default. `increase` adds how much a counter grew in each interval.
+    `zone`, which is UTC by default. `offset`, such as `6h`, `5h45m` or `-2h`, moves their starts on that zone's clock.
+    `increase` adds how much a counter grew in each interval.
     `time_mean` adds the mean in which each value counts until the next reading, and for 25 hours at most.
     `preview` is JSON with a field's `valid` or `ignore`, and shows the series of `stream` as if they were saved.
 
@@ -102,6 +103,7 @@ class SeriesRead(ReadQuery, frozen=True, kw_only=True):
     bom: bool = False
     time_mean: bool = False
     preview: Text | None = None
+    offset: Text | None = None
 
 
 class SeriesPoint(msgspec.Struct, frozen=True, gc=False):
@@ -110,6 +112,7 @@ class SeriesPoint(msgspec.Struct, frozen=True, gc=False):
     `time` is the start of the interval, and `epoch_us` is the same time in microseconds since 1970. `last_epoch_us` is
     the time of the last value. In a series of text values, the values are compared as text, and there is no mean.
     `increase` and `time_mean` appear on request, unless the series is sampled. Old roll-ups have no `time_mean`.
+    `reset` comes with `increase`, and says whether the counter fell and is assumed to have begun again at 0.
     """
 
     time: str
@@ -122,6 +125,7 @@ class SeriesPoint(msgspec.Struct, frozen=True, gc=False):
     mean: float | UnsetType = UNSET
     increase: float | UnsetType = UNSET
     time_mean: float | UnsetType = UNSET
+    reset: bool | UnsetType = UNSET
 
 
 class PreviousValue(msgspec.Struct, frozen=True):
@@ -182,7 +186,8 @@ ROUTES: Final = RouteTable()
 )
 async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
     """Respond with a time series of one field's values."""
-    checked = _checked(query, call.context.limits)._replace(every=await calendar(query.every, query.zone))
+    checked = _checked(query, call.context.limits)
+    checked = checked._replace(every=await calendar(query.every, query.zone, query.offset))
     check_series(checked)
     call.check_stream(query.stream)
     if query.preview is not None:
@@ -237,10 +242,8 @@ async def _series(call: Call, query: SeriesQuery, scope: Scope, *, previous: boo
     # This is the last value before the range. Values sort by `clock_us`, which is the time of their event.
     last = max((each.last for each in preceding.points.values()), default=None)
     points = []
-    for start_us, each in in_range.points.items():
-        points.append(
-            _point(start_us, each, in_range.increases.get(start_us), in_range.time_means.get(start_us))
-        )
+    for start_us in in_range.points:
+        points.append(_point(in_range, start_us))
         if len(points) % _TURN_POINTS == 0:
             await asyncio.sleep(0)
     # A series is coarse, and has `roll_up_us`, if its roll-ups did not fit into the requested intervals.
@@ -266,7 +269,10 @@ async def _series(call: Call, query: SeriesQuery, scope: Scope, *, previous: boo
     )
 
 
-def _point(start_us: int, summary: Summary, increase: float | None, time_mean: float | None) -> SeriesPoint:
+def _point(found: Series, start_us: int) -> SeriesPoint:
+    summary = found.points[start_us]
+    increase = found.increases.get(start_us, math.nan)
+    has_increase = math.isfinite(increase)
     low = summary.minimum
     high = summary.maximum
     last = summary.last
@@ -280,8 +286,9 @@ def _point(start_us: int, summary: Summary, increase: float | None, time_mean: f
         summary.events,
         last.clock_us,
         UNSET if mean is None else mean,
-        UNSET if increase is None or not math.isfinite(increase) else increase,
-        UNSET if time_mean is None else time_mean,
+        increase if has_increase else UNSET,
+        found.time_means.get(start_us, UNSET),
+        start_us in found.resets if has_increase else UNSET,
     )
 
 
@@ -417,7 +424,8 @@ async def _csv(
     """Respond with one CSV row per stream and time interval.
 
     The column `lost` is added only if events were lost, `increase` and `time_mean` only on request, and `roll_up_us`
-    only if roll-ups did not fit into the intervals. `local_time` comes with a zone.
+    only if roll-ups did not fit into the intervals. `reset` is added if a point has one. `local_time` comes with a
+    zone.
     """
     is_coarse = any(one.roll_up_us for one in found)
     wanted = {
@@ -425,6 +433,7 @@ async def _csv(
         "time_mean": query.time_mean,
         "roll_up_us": is_coarse,
         "lost": lost,
+        "reset": any(point.reset for one in found for point in one.points or ()),
         "local_time": query.zone,
     }
     extra_columns = [name for name in wanted if wanted[name]]
@@ -438,6 +447,7 @@ async def _csv(
                 "time_mean": None if point.time_mean is UNSET else point.time_mean,
                 "roll_up_us": one.roll_up_us if point.time < (one.rolled_up_until or "") else None,
                 "lost": lost,
+                "reset": None if point.reset is UNSET else point.reset,
                 "local_time": query.zone and wall_clock(local_time(point.epoch_us, checked)),
             }
             rows[point.epoch_us].append(

@@ -63,7 +63,7 @@ export function addReading(line, point, period) {
 	if (before.start === start && "increase" in before) {
 		before.increase += increase;
 		line.merge(point, Infinity);
-	} else line.points.push({ ...point, start, increase });
+	} else line.points.push({ ...point, start, increase, reset: false });
 	return true;
 }
 
@@ -71,11 +71,11 @@ const rounded = (sum) => Number(sum.toFixed(9)); // differences of doubles leave
 
 /** The bars of a line from the time `from`. `since` is the time of the reading before, if whole periods lie between. */
 export const barsOf = ({ points }, period, from) =>
-	points.flatMap(({ start, increase, last }, index) => {
+	points.flatMap(({ start, increase, reset, last }, index) => {
 		if (increase === undefined || start < from) return [];
 		const beforeMs = points[index - 1]?.ms;
 		const since = beforeMs < period.start(start, -1) && beforeMs;
-		return { start, end: period.start(start, 1), value: rounded(increase), reading: last, since };
+		return { start, end: period.start(start, 1), value: rounded(increase), reading: last, since, reset };
 	});
 
 export function totalOf(bars) {
@@ -106,11 +106,16 @@ export function barExtent(bars) {
 	return [lowest, highest];
 }
 
-/** The bars of the line `index` of `count`, which stand side by side. A period with readings has at least a stroke. */
+/**
+ * The bars of the line `index` of `count`, which stand side by side. A period with readings has at least a stroke.
+ * A dot marks a reset, because such a bar often has no height that could be coloured.
+ */
 export function barShapes(bars, index, count, x, y) {
-	const shape = ({ start, end, value }) => {
+	return bars.map(({ start, end, value, since, reset }) => {
 		const edge = (place) => x(start + (end - start) * (0.12 + (0.76 * place) / count));
-		return box(edge(index), edge(index + 1), y(value), y(0));
-	};
-	return bars.map((bar) => path(bar.since ? "bar late" : "bar", shape(bar)));
+		return [
+			path(since ? "bar late" : "bar", box(edge(index), edge(index + 1), y(value), y(0))),
+			reset && path("dots reset", `M${edge(index + 0.5)},${y(value)}h0.01`),
+		];
+	});
 }

@@ -26,6 +26,9 @@ const MANY_LINES = 12;
 const iso = (ms) => new Date(ms).toISOString();
 const key = (style) => h("svg", { class: `key ${style}`, "aria-hidden": "true" }, path("", "M0,6H24"));
 
+const resetNote = () =>
+	h("span", {}, h("svg", { class: "key", "aria-hidden": "true" }, path("dots reset", "M6,6h0.01")), "Reset assumed.");
+
 const alarmNames = (firings) =>
 	[...new Set(firings.map(({ name }) => name))].map((name) =>
 		h("span", {}, key("firing"), "Alarm ", text(name), " fired."),
@@ -319,6 +322,7 @@ export class Chart {
 		const notes = [
 			bars && h("span", {}, h("b", {}, this.#format(totalOf(bars))), ` ${this.#covered(this.#view.lines[0])}`),
 			(!this.small || !hasValues) && h("span", {}, summary),
+			[...(this.#view.bars?.values() ?? [])].flat().some(({ reset }) => reset) && resetNote(),
 			ignored > 0 && h("span", {}, `${count(ignored, "reading")} ignored.`),
 			alarmNames(this.#view.firings),
 			this.#view.rules.map(({ name, value }) => h("span", {}, "Alarm ", text(name), " watches for ", text(value), ".")),
@@ -369,7 +373,11 @@ export class Chart {
 		const values = [...bars].flatMap(([line, own]) =>
 			own
 				.filter((bar) => bar.start === start)
-				.map(({ value, since }) => [line, value, since && ` since the reading of ${dateTime(new Date(since))}`]),
+				.map(({ value, since, reset }) => [
+					line,
+					value,
+					[since && ` since the reading of ${dateTime(new Date(since))}`, reset && ", reset assumed"],
+				]),
 		);
 		const title = `${this.period.title(start)}${start <= nodeNowMs() && nodeNowMs() < end ? ", so far" : ""}`;
 		return [title, path("chosen", box(x(start), x(end), 0, 100)), values];

@@ -20,9 +20,18 @@ export function csvButton(charts) {
 		const all = charts().flatMap((chart) => chart.series);
 		const hasLines = all.some(({ period, states }) => !period && !states);
 		const hasZone = all.some(({ zoned }) => zoned);
+		const hasResets = all.some(({ lines }) => lines.some(({ points }) => points.some(({ reset }) => reset)));
 		const columns = [...VALUES, hasBars && "increase", hasLines && "time_mean"].filter(Boolean);
 		const rows = [
-			["stream_id", "field", "time", ...columns, hasGaps && "lost", hasZone && "local_time"].filter(Boolean),
+			[
+				"stream_id",
+				"field",
+				"time",
+				...columns,
+				hasGaps && "lost",
+				hasResets && "reset",
+				hasZone && "local_time",
+			].filter(Boolean),
 		];
 		for (const chart of charts())
 			for (const { query, lines, states, response } of chart.series)
@@ -30,6 +39,7 @@ export function csvButton(charts) {
 					for (const point of line.points.filter(({ ms }) => ms >= chart.shownFrom)) {
 						const values = columns.map((key) => (states && key === "mean" ? null : cell(point[key])));
 						if (hasGaps) values.push(response.lost ?? 0);
+						if (hasResets) values.push(point.reset);
 						const start = new Date(point.start);
 						if (hasZone) values.push(`${day(start)} ${timeOfDay(start)}`);
 						rows.push([cell(line.stream), cell(query.field), start.toISOString(), ...values]);

@@ -203,12 +203,12 @@ export class Series {
 		return this.states ? String(value) : value * this.factor;
 	}
 
-	#point({ epoch_us, last_epoch_us, count, increase, time_mean, ...values }) {
+	#point({ epoch_us, last_epoch_us, count, increase, reset, time_mean, ...values }) {
 		const point = { start: (count > 1 ? epoch_us : last_epoch_us) / 1000, ms: last_epoch_us / 1000, count };
 		for (const key of ["min", "max", "mean", "last"]) point[key] = this.#scaled(values[key] ?? values.last);
 		if (time_mean !== undefined) point.time_mean = this.#scaled(time_mean);
 		if (increase === undefined) return point;
 		// The middle of the period is in the right one also if the node's offset differs from the browser's.
-		return { ...point, start: this.period.start(epoch_us / 1000 + this.period.ms / 2), increase };
+		return { ...point, start: this.period.start(epoch_us / 1000 + this.period.ms / 2), increase, reset };
 	}
 }
