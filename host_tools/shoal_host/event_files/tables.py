@@ -489,7 +489,9 @@ class _Table:
         for at, cell in cells.items():
             name = self.names[at]
             is_clock = _CLOCK.fullmatch(cell) and _CLOCK_NAME.search(name)
-            if is_date and (is_clock or (cell.isdigit() and _CLOCK_NAME.fullmatch(name))):
+            # Without a format, nobody has asked for whole days, so the name suffices even if this cell is empty.
+            may_be_clock = (cell.isdigit() or time_format is None) and _CLOCK_NAME.fullmatch(name)
+            if is_date and (is_clock or may_be_clock):
                 part = "the time of day"
                 directives = "%H:%M"
             elif (

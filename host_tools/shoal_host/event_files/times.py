@@ -237,7 +237,7 @@ def _advice(text: str, form: str | None, *, is_first: bool) -> str:
             f"is not a time like those above it: correct it. If all times are written like this one, pass {options}, "
             "and import into a new stream"
         )
-    problem = "is not a time in the given format" if form else "is written in a way that has several meanings"
+    problem = "is not a time in the given format" if form else "has no certain meaning without a format"
     return f"{problem}: pass {options}"
 
 

@@ -200,3 +200,11 @@ def test_a_bare_date_does_not_lose_the_time_of_day_beside_it(tmp_path, name, tex
     assert "'at' seems to hold the time of day" in send(text, *options, code=2, **file)
     assert send(text, *options, "--time-column", "at", **file) == ["2026-01-10T14:30"]
     assert send(text, *options, "--time-format", "%Y-%m-%d", **file)[-1] == "2026-01-10T00:00"
+
+
+def test_an_empty_first_time_of_day_does_not_turn_all_rows_into_midnight(tmp_path):
+    text = "Date,Time,n\n10.01.2026,,1\n10.01.2026,14:30,2\n"
+    options = ("--time-zone", "UTC", "--time-column", "Date")
+    assert "'Time' seems to hold the time of day" in send(
+        text, *options, name="a.csv", tmp_path=tmp_path, code=2
+    )
