@@ -263,6 +263,7 @@ _VALUES = {
     "field": ("n", "n", "/big", "in.0.side", Name.a),
     "every": ("1d", "2w", "1mo", "1m", timedelta(hours=6), timedelta(seconds=1)),
     "zone": ("Europe/Berlin", "Asia/Kolkata", "Nowhere", UTC),
+    "offset": ("6h", "-45m", "40d", timedelta(hours=-2), timedelta(seconds=1)),
     "expected_version": (-2, -2, -2, -2, -1, -4, 0, Number.one),
     "version start at after before_version event_number position reuse_ids": (0, 1, 2, 5, 40, Number.one),
     "count limit keep_versions": (1, 2, 3, 100, 20_000, Number.two),

@@ -95,3 +95,10 @@ def test_a_blocking_store_warns_if_the_summaries_are_full(
             assert store.series("meter", "kwh").sampled
         assert warned[0].filename == __file__
         assert not store.series("meter", "kwh", since=START, until=START + timedelta(minutes=2)).sampled
+
+
+def test_a_blocking_store_takes_an_offset(tmp_path: Path) -> None:
+    with shoal.sync.open("main", tmp_path) as store:
+        store.streams.append("meter", ANY_VERSION, EVENTS[:2])
+        [point] = store.series("meter", "kwh", every="8h", offset=timedelta(hours=6)).points
+    assert point.time == START - timedelta(hours=2)

@@ -27,7 +27,12 @@ const iso = (ms) => new Date(ms).toISOString();
 const key = (style) => h("svg", { class: `key ${style}`, "aria-hidden": "true" }, path("", "M0,6H24"));
 
 const resetNote = () =>
-	h("span", {}, h("svg", { class: "key", "aria-hidden": "true" }, path("dots reset", "M6,6h0.01")), "Reset assumed.");
+	h(
+		"span",
+		{ class: "assumed" },
+		h("svg", { class: "key", "aria-hidden": "true" }, path("dots reset", "M6,6h0.01")),
+		"Reset assumed.",
+	);
 
 const alarmNames = (firings) =>
 	[...new Set(firings.map(({ name }) => name))].map((name) =>
