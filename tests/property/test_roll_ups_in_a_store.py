@@ -26,7 +26,7 @@ from shoal.testing.clock import FakeClock
 from shoal.testing.power_cut import PowerCutDisk
 from shoal.testing.power_cut_images import build_image
 from shoal.types import ANY_VERSION, CBOR, NewEvent
-from tests.support.counters import added
+from tests.support.counters import added, falls
 from tests.support.fixtures.http_node import HttpNode, configured
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
 
@@ -95,11 +95,11 @@ class Sensors:
         return 0.0 if self.random.random() < 0.1 else self._kwh
 
 
-def increases(marks: list[RunMark], query: dict[str, Any]) -> dict[int, float]:
-    """Return what a counter adds in each interval, from all its readings."""
+def sums(marks: list[RunMark], amounts: list[float], query: dict[str, Any]) -> dict[int, float]:
+    """Add up an amount for each of a counter's readings, in the interval to which the reading counts."""
     starts_us = {interval_start(each.time_us, query) for each in marks}
     found: dict[int, float] = defaultdict(float)
-    for (time_us, *_), amount in zip(marks, added(marks), strict=True):
+    for (time_us, *_), amount in zip(marks, amounts, strict=True):
         own_us, before_us = interval_start(time_us, query), interval_start(time_us - 1, query)
         closes = own_us != before_us and before_us in starts_us
         if query.get("from", time_us) <= time_us <= query.get("until", time_us) + closes:
@@ -131,7 +131,9 @@ def expected(sent: list[Sent], query: dict[str, Any]) -> tuple[list[dict[str, An
         if (each.stream, each.type) == (query.get("stream", each.stream), query.get("type", each.type))
         and (value := (each.states if states else each.numbers).get(field)) is not None
     ]
-    growth = increases([RunMark(each.time_us, value) for each, value in own if "increase" in query], query)
+    marks = [RunMark(each.time_us, value) for each, value in own if "increase" in query]
+    growth = sums(marks, added(marks), query)
+    resets = sums(marks, falls(marks), query)
     intervals: dict[int, list[Any]] = defaultdict(list)
     previous = None
     for each, value in own:
@@ -146,7 +148,9 @@ def expected(sent: list[Sent], query: dict[str, Any]) -> tuple[list[dict[str, An
         point = {"epoch_us": start_us, "min": min(lows), "max": max(highs), "count": len(values)}
         point |= {"last": values[-1], "last_epoch_us": times_us[-1]}
         point |= {} if states else {"mean": pytest.approx(sum(values) / len(values))}
-        points.append(point | ({"increase": pytest.approx(growth[start_us])} if "increase" in query else {}))
+        if "increase" in query:
+            point |= {"increase": pytest.approx(growth[start_us]), "reset": resets[start_us] > 0}
+        points.append(point)
     return points, previous
 
 

@@ -14,3 +14,11 @@ def added(marks: Sequence[RunMark]) -> list[float]:
     for before, index in pairwise(true_readings(marks)):
         amounts[index] = marks[index].value - marks[before].value + marks[index].extra_after(marks[before])
     return amounts
+
+
+def falls(marks: Sequence[RunMark]) -> list[float]:
+    """Return 1 for each true reading that is more than a tenth below the one before, and 0 for the others."""
+    found = [0.0] * len(marks)
+    for before, index in pairwise(true_readings(marks)):
+        found[index] = float(marks[index].value < 0.9 * marks[before].value)
+    return found

@@ -75,7 +75,7 @@ class SeriesRequest(NamedTuple):
 
     def offset_text(self) -> str | None:
         """Return `offset` as text. Raises InvalidRequest."""
-        offset = self.offset
+        offset: object = self.offset
         if offset is None or isinstance(offset, str):
             return offset
         if isinstance(offset, timedelta) and not offset % _UNITS["m"]:

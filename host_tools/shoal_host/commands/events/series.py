@@ -183,7 +183,7 @@ def _row(point: SeriesPoint, columns: list[str]) -> list[str]:
     return [point.time.isoformat(" ", "seconds"), *(_cell(getattr(point, name)) for name in columns)]
 
 
-def _cell(value: float | None) -> str:
+def _cell(value: object) -> str:
     if isinstance(value, bool):
         return "assumed" if value else ""
     return "" if value is None else f"{value:.10g}"
