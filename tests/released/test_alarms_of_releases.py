@@ -12,7 +12,7 @@ import pytest
 
 import shoal
 from shoal.errors import InvalidRequest
-from shoal.features.alarms.rules import AlarmRule, ProblemCondition
+from shoal.features.alarms.rules import AlarmRule, ProblemCondition, UnchangedCondition
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from tests.support.fixtures.alarms import HOT, accept_from_now_on, hurry, measure, set_alarm, shown, webhook
 from tests.support.fixtures.http_node import HttpNode, running_node
@@ -92,10 +92,15 @@ async def test_alarms_survive_an_update_a_rollback_and_the_confirmation(level_2,
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("commit", "level", "heartbeat"), [("0c4588e", 5, None), ("58db03c", 6, "http://127.0.0.1:1/a")]
+    ("commit", "level", "rule"),
+    [
+        ("0c4588e", 5, AlarmRule(ProblemCondition(warnings=True), heartbeat=None)),
+        ("58db03c", 6, AlarmRule(ProblemCondition(warnings=True), heartbeat="http://127.0.0.1:1/a")),
+        ("7fdfafe", 9, AlarmRule(UnchangedCondition("celsius"), for_ms=60_000)),
+    ],
+    ids=["0c4588e", "58db03c", "7fdfafe"],
 )
-async def test_a_problem_alarm_waits_for_the_update_and_its_confirmation(tmp_path, commit, level, heartbeat):
-    rule = AlarmRule(ProblemCondition(warnings=True), heartbeat=heartbeat)
+async def test_a_new_kind_of_alarm_waits_for_the_update_and_its_confirmation(tmp_path, commit, level, rule):
     for running in (
         released_node(tmp_path, await asyncio.to_thread(built, commit)),
         running_node(tmp_path),
@@ -164,13 +169,14 @@ async def test_reminders_and_mutes_wait_for_the_confirmation_and_repeats_do_not(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["b6116b1", "0c4588e", "7f06faf"])
+@pytest.mark.parametrize("commit", ["b6116b1", "0c4588e", "7f06faf", "7fdfafe"])
 async def test_the_released_client_lists_alarms_with_new_fields(commit, tmp_path):
     release = await asyncio.to_thread(built, commit)
     async with running_node(tmp_path) as node:
         await set_alarm(node, "trouble", {"kind": "problem"})
         await node.call("PUT", "/v1/alarm-targets", {"notify": ["http://127.0.0.1:1/a"]})
         await set_alarm(node, "leak", LEAK, "none")
+        await set_alarm(node, "frozen", {"kind": "unchanged", "field": "celsius"}, for_ms=60_000)
         await set_alarm(node, "quiet", QUIET, for_ms=60_000)
         await node.call(
             "PUT", "/v1/alarms/hot", {"condition": HOT, "remind_ms": 10_000}, raise_for_status=True
@@ -186,6 +192,7 @@ async def test_the_released_client_lists_alarms_with_new_fields(commit, tmp_path
     assert 'state in any stream is "ON"' in listed
     assert "a node has a critical problem" in listed
     assert "oven gets no read event" in listed
+    assert "celsius in any stream keeps one value" in listed
 
 
 @pytest.mark.slow

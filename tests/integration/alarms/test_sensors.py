@@ -189,3 +189,19 @@ async def test_a_removed_sensor_stays_lost_after_a_restart_until_it_reports(tmp_
         assert not await lost(node)
         await node.store.streams.delete("oven")
         assert "events were removed" in await lost(node)
+
+
+@pytest.mark.parametrize(
+    ("declared", "first", "reading", "shown"),
+    [(None, 0, 1400, "1400 ppm"), (None, 900, 60, "60"), (None, 5, 60, "60"), ("ppm", 0, 60, "60 ppm")],
+)
+async def test_the_unit_of_co2_follows_the_reading_in_the_message(node, declared, first, reading, shown):
+    await announce(node, StreamDescription("lab", "Lab", fields={"co2": FieldDescription(unit=declared)}))
+    await send(node, "lab", co2=first)
+    limit = {"above": 50} if first < reading else {"below": 100}
+    await node.set({"kind": "value", "field": "co2", **limit})
+    await lost(node)
+    await send(node, "lab", co2=reading)
+    [message] = await node.after()
+    assert message.replace(",", "").startswith(f"firing: CO2 in Lab is {shown}")
+    assert ("ppm" in message) == ("ppm" in shown)

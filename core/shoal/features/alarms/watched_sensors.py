@@ -58,6 +58,7 @@ from shoal.sensors.shown import ShownField, ShownStream, heading, shown_value
 from shoal.sensors.silence import SHORTEST_US, silence
 from shoal.sensors.successors import successors
 from shoal.sensors.topics import topic_of
+from shoal.sensors.well_known import CO2_PERCENT_UP_TO
 from shoal.store.common.ports import Scope
 from shoal.types import NO_STREAM, Event, timestamp
 
@@ -360,8 +361,10 @@ class WatchedSensors:
         """
         sample = value if isinstance(value, bool | str) else ""
         number = None if isinstance(value, bool) else number_in(value)
-        # Only 0 and 1 can be states by their name, so all other numbers share an entry.
-        representative = sample if number is None else float(number if number in {0, 1} else 2)
+        # Only 0 and 1 can be states by their name, and only a high reading of CO2 is in ppm. So all other numbers
+        # share two entries.
+        shared = CO2_PERCENT_UP_TO + (number is not None and number > CO2_PERCENT_UP_TO)
+        representative = sample if number is None else float(number if number in {0, 1} else shared)
         # The key includes the type, because True equals 1.0.
         if (
             key := (stream_id, event_type, detector, type(representative), representative)
@@ -382,7 +385,9 @@ class WatchedSensors:
         field = shown_value(stream_id, (event_type, described_name or names[0], value), said, override)
         # The other fields of the stream can add a unit, and tell equal labels apart.
         if (surveyed_field := sensor.field) is not None and surveyed_field.field in names:
-            field = replace(field, label=surveyed_field.label, unit=surveyed_field.unit)
+            # A guessed ppm depends on the reading, and the survey has seen an older one.
+            unit = field.unit if "ppm" in {field.unit, surveyed_field.unit} else surveyed_field.unit
+            field = replace(field, label=surveyed_field.label, unit=unit)
         title = heading(stream_id, said, override).title
         if title == stream_id and described_name is None:
             return Wording(
