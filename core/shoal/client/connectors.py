@@ -17,7 +17,15 @@ from shoal.client.selections import path_segment
 from shoal.client.support import lacks, lacks_field, lacks_fields_in_templates
 from shoal.client.transport import HttpTransport
 from shoal.errors import InvalidRequest, NotFound
-from shoal.features.connectors.definitions import Definition, Kind, check_level, check_options, encode
+from shoal.features.connectors.definitions import (
+    Definition,
+    Kind,
+    check_level,
+    check_lists,
+    check_options,
+    encode,
+    with_split,
+)
 from shoal.features.connectors.views import Input, InputList, Output, OutputList
 from shoal.outbound.views import TargetResult
 
@@ -41,7 +49,7 @@ class RemoteConnectors(Generic[V]):
         This succeeds even if the remote system is unreachable. Call `test` to check the connection.
         """
         request = Request(
-            "PUT", self._path(name), Effect.IDEMPOTENT, body=encode(definition), wait_ms=_WAIT_MS
+            "PUT", self._path(name), Effect.IDEMPOTENT, body=encode(with_split(definition)), wait_ms=_WAIT_MS
         )
         try:
             return wire.decode(await self._call(request), self._view)
@@ -49,6 +57,8 @@ class RemoteConnectors(Generic[V]):
             # An earlier node says only that it does not know the field.
             fields = msgspec.structs.asdict(definition).items()
             check_options({key: value for key, value in fields if lacks_field(error, key)}, 0)
+            if lacks_field(error, "split"):
+                check_lists(dict(fields), 0)
             if lacks_fields_in_templates(error):
                 check_options({"stream_template": dict(fields)["stream_template"]}, 0)
             raise

@@ -172,6 +172,8 @@ class LeaderProxy:
 
         Raises NoLeader or TooBusy if the request was not sent, and OutcomeUnknown if no response arrived.
         """
+        if call.route.check_forwarded is not None:
+            call.route.check_forwarded(call, body)
         node_id, address = self._leader.where()
         call.cancel_if_lost()
         try:

@@ -33,7 +33,7 @@ from shoal.sensors.well_known import Known
 
 BARE: Final = "value"
 """The field in which a payload is stored that is no JSON object."""
-# Signal K, a format for the instruments of boats, has a message's first reading at this path.
+# Signal K, a format for the instruments of boats, has the first reading of a message that is not split at this path.
 _SIGNAL_K: Final = "updates.0.values.0.value"
 UNNAMED: Final = frozenset({BARE, _SIGNAL_K})
 """Only the stream's id can say what these fields measure."""
@@ -74,7 +74,7 @@ def guess(field: LatestField, stream: Surroundings) -> Guess:
         guessed = _by_name(steps, kind)
         return guessed._replace(known=guessed.known._replace(rank=table.ENVELOPE))
     if field.field == _SIGNAL_K:
-        guessed = _by_name((last_name(stream.stream_id).rpartition(".")[2] or BARE,), kind)
+        guessed = _by_dotted_end(stream.stream_id, kind)
     elif field.field != BARE:
         guessed = _by_name(own_steps, kind)
     elif (guessed := _by_name((field.type,), kind)).known.rank >= table.NUMBER:
@@ -83,6 +83,9 @@ def guess(field: LatestField, stream: Surroundings) -> Guess:
         # An id that is no MQTT topic counts only if the table has its whole name. Otherwise the field stays `value`.
         if "/" not in stream.stream_id and not guessed.is_exact:
             guessed = _by_name(steps, kind)
+        # Once its messages are split, Signal K has each reading in `value`, and its dotted name in the stream's id.
+        elif (by_end := _by_dotted_end(stream.stream_id, kind)).is_exact:
+            guessed = by_end
     # Shelly names the component either in the topic or in the message.
     components = (stream.topic.part, *steps[:-1])
     known = guessed.known._replace(unit=guessed.known.unit or _unit(guessed.key, field, stream, components))
@@ -102,6 +105,10 @@ def guess(field: LatestField, stream: Surroundings) -> Guess:
         # Neptune's water meter counts the days with a leak in this field.
         known = Known(table.NUMBER)
     return guessed._replace(known=known)
+
+
+def _by_dotted_end(stream_id: str, kind: str) -> Guess:
+    return _by_name((last_name(stream_id).rpartition(".")[2] or BARE,), kind)
 
 
 def hazard_named(name: str) -> table.Hazard | None:

@@ -16,6 +16,7 @@ from shoal.model.machine.feature_levels import (
     DISCOVERY,
     FIELDS_IN_TEMPLATES,
     GATHERING,
+    SPLIT_LISTS,
     require_level,
 )
 from shoal.outbound.urls import ESCAPE, Server, hide_secrets, lacks_secrets, parse_server
@@ -29,6 +30,10 @@ LATER_OPTIONS: Final = {"gather_ms": GATHERING, "discover": DISCOVERY}
 
 Earlier nodes refuse a definition with such a field, so `encode` leaves it out while it is off.
 """
+EACH_ITEM: Final = "*"
+"""The step in a field's path that stands for each item of a list."""
+FIELD_PLACEHOLDER: Final = re.compile(r"\{data\.([^{}]+)\}")
+"""Matches a field in a template. Its group is the field's path."""
 DISCOVERED: Final = "$discover"
 """Stands for the discovered topics in the listing of an input that has no others.
 
@@ -66,6 +71,10 @@ class InputDefinition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `stream_template` can name fields of the message, as in `radio/{data.id}`. A message that lacks one of them goes
     to `{name}/{topic}`.
 
+    A `*` in a field of either template or in `time_field`, as in `lab/{data.values.*.id}`, makes one event of each item
+    of that list. The node then sets `split`, whatever was sent. An input that an earlier release has stored lacks
+    `split`, and reads a `*` as a key until it is set again.
+
     With `discover`, the input also stores the topics that sensors announce, and needs no `topics`. It is then listed
     with the topic `$discover`, which means the same as `discover` when it is sent back.
     """
@@ -80,6 +89,7 @@ class InputDefinition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     max_message_bytes: Annotated[int, Meta(ge=1, le=1 << 24)] = 1 << 18
     gather_ms: Annotated[int, Meta(ge=0, le=MAX_GATHER_MS)] = 0
     discover: bool = False
+    split: bool = False
 
 
 class OutputDefinition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -142,6 +152,7 @@ def check_level(confirmed: int) -> None:
 
 def check_options(fields: Mapping[str, object], confirmed: int) -> None:
     """Raise InvalidRequest if a definition's `fields` turn on an option that the `confirmed` feature level lacks."""
+    check_lists(fields, confirmed)
     for option, needed in LATER_OPTIONS.items():
         if fields.get(option):
             require_level(confirmed, needed, f"the option {option}", pointer=f"/{option}")
@@ -151,12 +162,40 @@ def check_options(fields: Mapping[str, object], confirmed: int) -> None:
         )
 
 
+def option_with_list(fields: Mapping[str, object]) -> str | None:
+    """Return the first option among a definition's `fields` that has `EACH_ITEM` in the path of a field."""
+    for option in ("stream_template", "type_template", "time_field"):
+        text = str(fields.get(option))
+        for path in [text] if option == "time_field" else FIELD_PLACEHOLDER.findall(text):
+            # A path that begins with a slash is a JSON pointer.
+            if EACH_ITEM in path.split("/" if path.startswith("/") else "."):
+                return option
+    return None
+
+
+def check_lists(fields: Mapping[str, object], confirmed: int) -> None:
+    """Raise InvalidRequest if a definition's `fields` would split a list, which the `confirmed` level cannot."""
+    if option := option_with_list(fields):
+        require_level(confirmed, SPLIT_LISTS, f"a {EACH_ITEM} for the items of a list", pointer=f"/{option}")
+
+
+def with_split(definition: Definition) -> Definition:
+    """Set `split` exactly if the definition is an input's and names a list.
+
+    An earlier node would take the `*` for a key, whereas it refuses the unknown field.
+    """
+    if isinstance(definition, OutputDefinition):
+        return definition
+    is_named = option_with_list(msgspec.structs.asdict(definition)) is not None
+    return msgspec.structs.replace(definition, split=is_named)
+
+
 def encode(definition: Definition) -> bytes:
-    """Return a definition as JSON, which earlier releases can read unless it turns on one of `LATER_OPTIONS`."""
+    """Return a definition as JSON, which earlier releases can read unless it turns on a later option."""
     fields = msgspec.structs.asdict(definition).items()
     # An input with `discover` may have no topics. An earlier node would complain of the empty list, so that is left out
     # too. The node's error then names `discover`, which is the real obstacle.
-    optional = {*LATER_OPTIONS, "topics"}
+    optional = {*LATER_OPTIONS, "split", "topics"}
     return msgspec.json.encode({name: value for name, value in fields if value or name not in optional})
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -16,13 +17,16 @@ from shoal.features.connectors.definitions import (
     Kind,
     OutputDefinition,
     check_level,
+    check_lists,
     check_options,
 )
 from shoal.features.connectors.store_connectors import ConnectorRunner, StoreConnectors
 from shoal.features.connectors.views import Input, InputList, Output, OutputList
+from shoal.http.protocol.bodies import decode
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Body, Response, RouteTable
+from shoal.model.machine.feature_levels import SPLIT_LISTS
 from shoal.outbound.urls import hide_secrets
 from shoal.outbound.views import TargetResult
 
@@ -68,6 +72,13 @@ def _explain_refusal(call: Call, body: bytes) -> None:
         check_options(msgspec.json.decode(body, type=dict[str, Any]), confirmed)
 
 
+def _check_forwarded(call: Call, body: bytes, shape: type[InputBody | OutputBody]) -> None:
+    """Keep a `*` for the items of a list from a leader of an earlier release, which would take it for a key."""
+    if (confirmed := call.context.node.feature_level.status().confirmed) < SPLIT_LISTS:
+        given = decode(body, call.request.headers.get("Content-Type"), shape, call.context.limits)
+        check_lists(msgspec.structs.asdict(given), confirmed)
+
+
 ROUTES: Final = RouteTable(
     problems=(NotFound,),
     all_streams=True,
@@ -77,7 +88,7 @@ ROUTES: Final = RouteTable(
 )
 
 
-def _add_routes(kind: Kind, body: type, view: type, views: type) -> None:
+def _add_routes(kind: Kind, body: type[InputBody | OutputBody], view: type, views: type) -> None:
     one = f"/{kind}s/{{name}}"
     shown = Response(f"The {kind}", view)
 
@@ -87,7 +98,15 @@ def _add_routes(kind: Kind, body: type, view: type, views: type) -> None:
         connectors = await _connectors(call)
         return call.respond_with_data(views(await connectors.views(kind)))
 
-    @ROUTES.add("PUT", one, "admin", f"Create or replace an {kind}", shown, Body(body))
+    @ROUTES.add(
+        "PUT",
+        one,
+        "admin",
+        f"Create or replace an {kind}",
+        shown,
+        Body(body),
+        check_forwarded=partial(_check_forwarded, shape=body),
+    )
     async def put(call: Call, query: NoQuery) -> web.StreamResponse:
         """Save the definition and start the connector, even if the remote system is unreachable now."""
         given: object = await call.decoded(body)

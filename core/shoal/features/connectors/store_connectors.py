@@ -28,6 +28,7 @@ from shoal.features.connectors.definitions import (
     server_of,
     with_own_topics,
     with_secrets,
+    with_split,
 )
 from shoal.features.connectors.views import Input, Output
 from shoal.model.encoding.names import CONNECTOR_COLLECTION
@@ -123,7 +124,7 @@ class StoreConnectors:
         """
         check_level(self._collection.feature_level)
         if isinstance(definition, InputDefinition):
-            definition = with_own_topics(definition)
+            definition = with_split(with_own_topics(definition))
         check_options(asdict(definition), self._collection.feature_level)
         check_name(name)
         key = f"{kind}/{name}"

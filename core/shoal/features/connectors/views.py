@@ -44,8 +44,9 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
     For an input, `skipped` counts the messages that were left out on purpose, and `lost` counts the messages that could
     not be stored.
 
-    `refusals` gives the reasons for the most recently parked or lost items. `warnings` describes what was
-    transferred, but not in the way that a user would expect. `discovery` is set for an input with `discover`.
+    `refusals` gives the reasons for the most recently parked or lost items, and an input's remarks on how it has stored
+    the messages of a topic. `warnings` describes what was transferred, but not in the way that a user would expect.
+    `discovery` is set for an input with `discover`.
     `protocol` is "MQTT 5" or "MQTT 3.1.1" while the connector is connected to a broker.
     """
 

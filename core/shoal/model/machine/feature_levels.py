@@ -87,6 +87,7 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "A changed output keeps its hold through a crash.",
         "A removal on a follower respects even the subscriptions that the follower does not know yet.",
         "An alarm can fire when a field keeps one value (`shoal alarm set NAME unchanged`).",
+        "An input can make one event of each item of a list (`--stream-template 'lab/{data.values.*.id}'`).",
     ),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""
@@ -208,6 +209,9 @@ AS_OF_FORWARDED: Final = 9
 
 UNCHANGED_ALARMS: Final = 9
 """From this level on, there can be alarms of the kind `unchanged`."""
+
+SPLIT_LISTS: Final = 9
+"""From this level on, the definition of an input can have `split`."""
 
 
 class LevelStatus(msgspec.Struct, frozen=True):

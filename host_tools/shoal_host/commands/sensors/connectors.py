@@ -24,6 +24,7 @@ from shoal.features.connectors.definitions import (
     OutputDefinition,
     destination,
     server_of,
+    with_split,
 )
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal_host.arguments.amounts import DURATIONS_MS, Amount
@@ -81,6 +82,7 @@ def output() -> None:
         "shoal input set home mqtt://broker.local --discover",
         "shoal input set home mqtt://broker.local --topic 'zigbee2mqtt/+'",
         "shoal input set plugs mqtt://broker.local --topic 'tele/+/SENSOR' --time-field Time --time-zone Europe/Berlin",
+        "shoal input set lab mqtt://broker.local --topic iotgateway --stream-template 'lab/{data.values.*.id}'",
     ),
 )
 @_name
@@ -107,17 +109,21 @@ def output() -> None:
     metavar="TEMPLATE",
     type=NAME,
     help="Stream id, with {name}, {topic}, {1}, {2}... for the topic's levels, and {data.FIELD} for a field of "
-    "the message. Default: {name}/{topic}.",
+    "the message. A * in FIELD makes one event of each item of that list. Default: {name}/{topic}.",
 )
 @click.option(
     "--type-template",
     "type_template",
     metavar="TEMPLATE",
     type=NAME,
-    help="Event type, as a template like that of --stream-template, but without fields. Default: message.",
+    help="Event type, as a template like that of --stream-template, but with fields only if a list is split. "
+    "Default: message.",
 )
 @click.option(
-    "--time-field", metavar="FIELD", type=NAME, help="Field that holds the event's time, such as params.ts."
+    "--time-field",
+    metavar="FIELD",
+    type=NAME,
+    help="Field that holds the event's time, such as params.ts or values.*.t.",
 )
 @click.option(
     "--time-zone",
@@ -205,7 +211,7 @@ def _set(kind: Kind, target: Target, name: str, fields: dict[str, Any], *, as_js
     if made.status.last_change is not None and not as_json:
         print_result(made, made.status.last_change, as_json=False)
     failure = _use(kind, target, lambda connectors: connectors.test(name)).error
-    warnings = warnings_about(definition)
+    warnings = warnings_about(with_split(definition))
     if isinstance(definition, OutputDefinition):
         warnings += (made if failure else _once_started(target, made)).status.warnings
         if definition.is_to_shoal and not definition.prefix:

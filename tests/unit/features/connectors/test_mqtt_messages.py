@@ -67,7 +67,8 @@ def test_text_becomes_a_json_object(payload, data):
 @pytest.mark.parametrize("payload", [b"\xff\xd8\xff\xe0JFIF", b"\0\1\2", bytes(range(256))])
 def test_other_bytes_are_stored_as_binary(payload):
     _, event, warning = mapped(payload)
-    assert (event.data, event.content_type, warning) == (payload, "application/octet-stream", None)
+    assert (event.data, event.content_type) == (payload, "application/octet-stream")
+    assert "charts and alarms cannot read" in warning
 
 
 @pytest.mark.parametrize("payload", [b"21 \xb0C", b"ON\0", b"5\0", b"\x1b[0mok", "warm".encode("utf-16")])
@@ -77,8 +78,43 @@ def test_text_that_is_stored_as_bytes_has_a_warning(payload):
     assert warning.startswith("stored as bytes")
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        "climate,room=barn celsius=4.5,count=3i 1800000000000000000",
+        "door open=true",
+        'pump state="running" 1800000000',
+        "t=-80.2;h=40",
+        "21.5,40,1013",
+        "2027-01-04 12:00:00;freezer;-80,2\r\n",
+        "freezer\t-80.2",
+        "t|21|h|40",
+        "<reading><celsius>4.5</celsius></reading>",
+        "<reading celsius='4.5'/>",
+        "21,5",
+        "21 °C",
+        "230.1 V",
+    ],
+)
+def test_text_with_readings_has_a_remark(text):
+    assert "charts and alarms cannot read" in mapped(text.encode()).warning
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("21.5", " -3\n", "007", "+5", "1e3", "nan", "ON", "heat_cool", "Error 42", "1_single", "on,off"),
+        *("2027-01-04T12:00:00.123+01:00", "12:30", "192.168.1.5", "1.2.3", "a4:c1:38:00:11:22", "aGk="),
+        *("Hello, 3 people are at home", "[I][app:100]: Running", '"21.5,40"', '{"value": "a=1"}', "[1, 2]"),
+    ],
+)
+def test_numbers_states_sentences_and_json_have_no_remark(text):
+    assert mapped(text.encode()).warning is None
+
+
 def test_broken_json_has_a_warning_and_a_word_has_none():
     assert "not valid JSON" in mapped(b'{"a":').warning
+    assert "not valid JSON" in mapped(b'[ {"a":').warning
     assert mapped(b"ON").warning is mapped(b'{"value":1}').warning is None
 
 

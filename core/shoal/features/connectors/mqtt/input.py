@@ -129,7 +129,7 @@ class MqttInput:
         if not isinstance(topic, str) or mapping.excludes(topic):
             return False
         is_wanted = mapping.discovers or mapping.is_own_topic(topic)
-        return is_wanted and mapping.stream_of(topic, event.data) == event.stream_id
+        return is_wanted and mapping.may_store(topic, event.data, event.stream_id)
 
     def disconnected(self) -> dict[str, list[str]]:
         """Map the input if it fails, or else each offline bridge, to the patterns of the streams behind it."""
@@ -444,7 +444,7 @@ class MqttInput:
         counts = self._recorder.problems.counts
         denied = [Refusal(text, _describe({text: why})) for text, why in self._denied.items()]
         crowded = [_CROWDED] if self._crowded else []
-        refusals = [*counts.refusals, *denied[:MAX_TOPICS], *crowded]
+        refusals = [*counts.refusals, *denied[:MAX_TOPICS], *crowded, *self._recorder.problems.remarks]
         counts = msgspec.structs.replace(counts, refusals=refusals, protocol=self._protocol)
         return counts if self._discoverer is None else self._discoverer.added_to(counts)
 

@@ -19,6 +19,7 @@ from __future__ import annotations
 import secrets
 import zlib
 from base64 import b64encode
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -27,7 +28,7 @@ import msgspec
 
 from shoal.errors import StreamNotFound, StreamTombstoned
 from shoal.features.connectors.connector import ConnectorContext
-from shoal.features.connectors.mqtt.mapping import Mapped
+from shoal.features.connectors.mqtt.mapping import Converted
 from shoal.features.connectors.mqtt.packets import Message
 from shoal.features.connectors.mqtt.redeliveries import digest
 
@@ -41,6 +42,9 @@ _NOT_RETAINED: Final = "-"
 """Stands for the digest of a message that the broker does not retain, and so cannot replay."""
 _AS_STORED: Final = "="
 """Stands for the digest of a retained message that is also the last stored one."""
+
+_Place = tuple[str, bytes | None]
+"""A stream's id and an event's metadata, which names its topic, and so tells apart the topics that share a stream."""
 
 
 class Last(NamedTuple):
@@ -101,11 +105,11 @@ def is_known(message: Message, content: str, last: Last, *, resumed: bool) -> bo
 async def without_known(
     context: ConnectorContext,
     changes: Topics,
-    messages: Sequence[tuple[Message, Mapped | None]],
+    messages: Sequence[tuple[Message, Converted | None]],
     *,
     resumed: bool,
     sparing: bool,
-) -> tuple[list[tuple[Message, Mapped]], Topics]:
+) -> tuple[list[tuple[Message, Converted]], Topics]:
     """Return the messages to store, and the changes to save with them. Raises Unavailable.
 
     `changes` were saved with the previous batch. A message that cannot be stored is paired with None. With
@@ -121,28 +125,30 @@ async def without_known(
     in_streams = await _search(
         context,
         (
-            mapped
-            for key, (message, mapped) in zip(keys, messages, strict=True)
-            if mapped and message.replayed and key not in changed and key not in table
+            converted
+            for key, (message, converted) in zip(keys, messages, strict=True)
+            if converted and message.replayed and key not in changed and key not in table
         ),
     )
     kept = []
-    for key, (message, mapped) in zip(keys, messages, strict=True):
+    for key, (message, converted) in zip(keys, messages, strict=True):
         last = changed.get(key) or table.get(key)
-        if mapped is None:
+        if converted is None:
             # This message is not stored, but the broker may now retain it. So both digests are forgotten, except that
             # an empty message keeps `stored`. A topic without an entry gets none.
             updated = last and Last(last.stored if not message.size else "")
         else:
-            content = short_digest(mapped.event.data)
+            content = short_digest(converted.whole.event.data)
             if not message.replayed:
                 is_old = False
             elif last is None:
-                is_old = content == in_streams.get(mapped.event.metadata)
+                is_old = all(
+                    in_streams[place][: len(each)] == each for place, each in _by_place(converted).items()
+                )
             else:
                 is_old = is_known(message, content, last, resumed=resumed)
             if not is_old:
-                kept.append((message, mapped))
+                kept.append((message, converted))
             # The rest works out the topic's new entry. Only a message with the flag replaces what the broker retains.
             retained = content if message.retained else last.retained_digest if last else ""
             if sparing and message.shows_retain and content != retained:
@@ -177,24 +183,32 @@ async def _load(
     return table, Topics(changes.generation)
 
 
-async def _search(context: ConnectorContext, events: Iterable[Mapped]) -> dict[bytes | None, str]:
-    """Find the last stored event for the topic of each given event. Return the digests of their data by metadata."""
-    # An event's metadata names its topic, and so tells apart the topics that share a stream.
-    wanted: dict[str, set[bytes | None]] = {}
-    for stream_id, event, _ in events:
-        wanted.setdefault(stream_id, set()).add(event.metadata)
-    digests = {}
+def _by_place(converted: Converted) -> dict[_Place, list[str]]:
+    """Return the digests of the data of a message's events, newest first."""
+    digests: dict[_Place, list[str]] = {}
+    for stream_id, event, _ in reversed(converted.events):
+        digests.setdefault((stream_id, event.metadata), []).append(short_digest(event.data))
+    return digests
+
+
+async def _search(context: ConnectorContext, messages: Iterable[Converted]) -> dict[_Place, list[str]]:
+    """Find as many of the last stored events in each place as the messages have there. Return them as `_by_place`."""
+    wanted: dict[str, Counter[bytes | None]] = defaultdict(Counter)
+    for converted in messages:
+        for stream_id, event, _ in converted.events:
+            wanted[stream_id][event.metadata] += 1
+    digests: dict[_Place, list[str]] = defaultdict(list)
     for stream_id, missing in wanted.items():
         start = None
         count = 1
         searched = 0
         with suppress(StreamNotFound, StreamTombstoned):
-            while missing and searched < _SEARCHED_EVENTS:
+            while missing.total() and searched < _SEARCHED_EVENTS:
                 page = await context.store.streams.read_page(stream_id, start, count, "backward")
                 for each in page.events:
-                    if each.metadata_raw in missing:
-                        missing.remove(each.metadata_raw)
-                        digests[each.metadata_raw] = short_digest(each.data_raw)
+                    if missing[each.metadata_raw]:
+                        missing[each.metadata_raw] -= 1
+                        digests[stream_id, each.metadata_raw].append(short_digest(each.data_raw))
                 if page.next is None:
                     break
                 start = page.next

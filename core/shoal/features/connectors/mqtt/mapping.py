@@ -3,27 +3,33 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
+from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest
 from shoal.features.connectors.definitions import InputDefinition
+from shoal.features.connectors.mqtt.lists import Levels, field_of, items_of, lists_of
 from shoal.features.connectors.mqtt.packets import Message
 from shoal.features.connectors.mqtt.payloads import data_of, fallback_of, time_of
 from shoal.features.connectors.mqtt.templates import Template
 from shoal.features.connectors.mqtt.topics import check_filter, pattern_of
 from shoal.model.encoding.names import check_event_type, check_writable_stream_id
 from shoal.model.machine.commands import TimedEvent
-from shoal.model.series.series import field_path, value_at
+from shoal.model.machine.sizes import proposed_bytes
 from shoal.outbound.marked_ids import marked_id
 from shoal.store.common.zones import parse_zone
 from shoal.types import Limits
 
 _BY_TOPIC: Final = "{name}/{topic}"
+_DEFAULT_TYPE: Final = "message"
+_REMEDY: Final = "correct the sender or the template"
 _SAMPLE_TOPIC: Final = "/".join("x" * 9)
 """A topic of nine levels, with which the templates are tried before any message arrives."""
 _NOTIFICATION: Final = re.compile(rb'\{"id":"([0-9a-f-]{36})","state":')
@@ -36,6 +42,30 @@ class Mapped(NamedTuple):
     stream_id: str
     event: TimedEvent
     warning: str | None
+
+
+class Converted(NamedTuple):
+    """A message as one event, by which its repeats are recognised, and the `events` to store for it.
+
+    Those are its items if it `is_split`, and otherwise only the whole.
+    """
+
+    whole: Mapped
+    events: list[Mapped]
+
+    @property
+    def is_split(self) -> bool:
+        """Whether the events are the items of a list."""
+        return self.events[0].event is not self.whole.event
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the events."""
+        return sum(map(_size_bytes, self.events))
+
+
+def _size_bytes(mapped: Mapped) -> int:
+    return len(mapped.stream_id) + proposed_bytes(mapped.event)
 
 
 def origin_of(store: str, history: str) -> str:
@@ -66,21 +96,33 @@ class Mapping:
         self.discovers = definition.discover
         self._wanted = pattern_of(definition.topics)
         self._excluded = pattern_of(definition.exclude)
+        split = definition.split
         self._stream = Template(
-            definition.stream_template or _BY_TOPIC, name, "/stream_template", with_fields=True
+            definition.stream_template or _BY_TOPIC, name, "/stream_template", with_fields=True, split=split
         )
         check_writable_stream_id(self._stream.fill(_SAMPLE_TOPIC), limits, "/stream_template")
         self._by_topic = (
             Template(_BY_TOPIC, name, "/stream_template") if self._stream.fields else self._stream
         )
         """The template that needs only a topic. It is the fallback if `_stream` names fields that a message lacks."""
-        self._type = Template(definition.type_template or "message", name, "/type_template")
+        self._type = Template(
+            definition.type_template or _DEFAULT_TYPE, name, "/type_template", with_fields=split, split=split
+        )
         check_event_type(self._type.fill(_SAMPLE_TOPIC), limits, "/type_template")
         if definition.time_zone and not definition.time_field:
             raise InvalidRequest(
                 "a time zone applies only to a time field: set a time field too", pointer="/time_zone"
             )
-        self._time_path = field_path(definition.time_field, "/time_field") if definition.time_field else None
+        self._time = (
+            field_of(definition.time_field, "/time_field", split=split) if definition.time_field else None
+        )
+        self.lists = lists_of(
+            {
+                "/stream_template": [*self._stream.fields.values()],
+                "/type_template": [*self._type.fields.values()],
+                "/time_field": [self._time] if self._time else [],
+            }
+        )
         self._zone = parse_zone(definition.time_zone, "/time_zone") if definition.time_zone else None
         self.no_time_field = (
             f"stored with the time of arrival, because no message had the field {definition.time_field}: "
@@ -90,7 +132,7 @@ class Mapping:
         self._cached_names = lru_cache(maxsize=1024)(self._names)
 
     def event_of(self, message: Message, event_id: bytes, now_us: int) -> Mapped | None:
-        """Return the event for a message, or None if it is empty or not wanted. Raises InvalidRequest."""
+        """Return the event for a whole message, or None if it is empty or not wanted. Raises InvalidRequest."""
         # Long topics bypass the cache, so that its memory stays small.
         short = len(message.topic) <= self._limits.stream_id_bytes
         find = self._cached_names if short else self._names
@@ -108,26 +150,73 @@ class Mapping:
             raise InvalidRequest("the properties of the message are too large")
         stream_id, event_type, metadata = names
         data, content_type, value = data_of(message.payload, self._limits)
-        if len(data) + len(metadata) > self._limits.event_bytes:
-            raise InvalidRequest(f"the event would have more than {self._limits.event_bytes} bytes")
-        occurred_us = None
-        # This warns of a payload that looks like JSON or text, but could only be stored as text or bytes.
-        warning = fallback_of(message.payload, value)
-        if self._time_path and (time := value_at(value, self._time_path)) is not None:
-            try:
-                occurred_us = time_of(time, self._zone, now_us)
-            except ValueError as error:
-                warning = f"stored with the time of arrival, because {error}"
-        elif self._time_path:
-            warning = warning or self.no_time_field
-        if self._stream.fields:
-            try:
-                stream_id = self._named_by_fields(message.topic.decode(), value) or stream_id
-            except InvalidRequest as error:
-                warning = f"stored in its topic's stream, because {error.detail}: correct the sender or the template"
+        self._check_size(data, metadata)
         # False is `own_id`: the sender did not choose the id, so it cannot be a duplicate. The two Nones mean metadata
         # in JSON, and no tags.
-        event = TimedEvent(event_id, False, event_type, data, content_type, metadata, None, None, occurred_us)  # noqa: FBT003
+        event = TimedEvent(event_id, False, event_type, data, content_type, metadata, None, None)  # noqa: FBT003
+        # This warns of a payload that could only be stored as text or bytes.
+        plain = Mapped(stream_id, event, fallback_of(message.payload, value))
+        return self._with_fields(plain, message, (value,), now_us)
+
+    def split(self, message: Message, whole: Mapped, new_id: Callable[[], bytes], now_us: int) -> Converted:
+        """Return the events to store for a message, given the result of `event_of`."""
+        if not self.lists or whole.event.content_type is not None:
+            return Converted(whole, [whole])
+        try:
+            return Converted(whole, [*self._of_items(message, whole.event, new_id, now_us)] or [whole])
+        except InvalidRequest as error:
+            return Converted(whole, [whole._replace(warning=f"stored whole, because {error.detail}")])
+
+    def _of_items(
+        self, message: Message, whole: TimedEvent, new_id: Callable[[], bytes], now_us: int
+    ) -> Iterator[Mapped]:
+        """Yield the event of each item. Raises InvalidRequest if they exceed a limit."""
+        stream_id, event_type = self._names_by_topic(message.topic.decode())
+        # Each item repeats the envelope, so a small message could otherwise fill the memory and the log's entry.
+        most_bytes = self._limits.body_bytes // 4
+        total_bytes = 0
+        for levels, data in items_of(whole.data, self.lists, self._limits):
+            event = replace(whole, event_id=new_id(), event_type=event_type, data=data, occurred_us=None)
+            self._check_size(data, event.metadata or b"")
+            mapped = self._with_fields(Mapped(stream_id, event, None), message, levels, now_us)
+            total_bytes += _size_bytes(mapped)
+            if total_bytes > most_bytes:
+                raise InvalidRequest(
+                    f"its items, each with the rest of the message, have more than {most_bytes:,} bytes: let the "
+                    "sender put fewer into a message"
+                )
+            yield mapped
+
+    def _check_size(self, data: bytes, metadata: bytes) -> None:
+        if len(data) + len(metadata) > self._limits.event_bytes:
+            raise InvalidRequest(f"the event would have more than {self._limits.event_bytes} bytes")
+
+    def _with_fields(self, plain: Mapped, message: Message, levels: Levels, now_us: int) -> Mapped:
+        """Give an event the time, the type and the stream that the fields of its message or its item name."""
+        stream_id, event, warning = plain
+        # A topic may have other messages too, which lack the fields. But each item of the list should have them.
+        is_item = len(levels) > max(1, len(self.lists))
+        if self._time and (time := self._time.value_in(levels)) is not None:
+            try:
+                event = replace(event, occurred_us=time_of(time, self._zone, now_us))
+            except ValueError as error:
+                warning = f"stored with the time of arrival, because {error}"
+        elif self._time:
+            warning = warning or self.no_time_field
+        if self._type.fields:
+            try:
+                if event_type := self._type.fill_from(message.topic.decode(), levels, is_required=is_item):
+                    check_event_type(event_type, self._limits, "the event type")
+                    event = replace(event, event_type=event_type)
+            except InvalidRequest as error:
+                warning = f"stored with the type {_DEFAULT_TYPE}, because {error.detail}: {_REMEDY}"
+        if self._stream.fields:
+            try:
+                stream_id = (
+                    self._named_by_fields(message.topic.decode(), levels, is_required=is_item) or stream_id
+                )
+            except InvalidRequest as error:
+                warning = f"stored in its topic's stream, because {error.detail}: {_REMEDY}"
         return Mapped(stream_id, event, warning)
 
     def is_own_topic(self, topic: str) -> bool:
@@ -141,7 +230,7 @@ class Mapping:
     def stream_of(self, topic: str, data: Any = None) -> str | None:
         """Return the stream id for a message, or None if it has no valid one, which `event_of` reports."""
         with suppress(InvalidRequest):
-            if stream_id := self._named_by_fields(topic, data):
+            if stream_id := self._named_by_fields(topic, (data,)):
                 return stream_id
         try:
             stream_id = self._by_topic.fill(topic)
@@ -149,6 +238,16 @@ class Mapping:
         except InvalidRequest:
             return None
         return stream_id
+
+    def may_store(self, topic: str, data: Any, stream_id: str) -> bool:
+        """Return whether an event with this topic and data belongs in this stream."""
+        if not self.lists:
+            return self.stream_of(topic, data) == stream_id
+        # The data of an item has another shape than its message, so any value is allowed for a field.
+        with suppress(InvalidRequest):
+            if compile_wildcard(self._stream.fill(topic))(stream_id):
+                return True
+        return self.stream_of(topic) == stream_id
 
     def patterns_of(self, topic_filter: str) -> set[str]:
         """Return patterns that match the streams of a topic filter."""
@@ -159,12 +258,10 @@ class Mapping:
                 found.add(self._stream.fill(topic_filter))
         return {each.replace("+", "*").replace("#", "*") for each in found if each}
 
-    def _named_by_fields(self, topic: str, data: Any) -> str | None:
+    def _named_by_fields(self, topic: str, levels: Levels, *, is_required: bool = False) -> str | None:
         """Return the stream id if the template names fields, and the message has them. Raises InvalidRequest."""
-        if not (values := self._stream.values_in(data)):
-            return None
-        stream_id = self._stream.fill(topic, values)
-        check_writable_stream_id(stream_id, self._limits, "the stream id")
+        if stream_id := self._stream.fill_from(topic, levels, is_required=is_required):
+            check_writable_stream_id(stream_id, self._limits, "the stream id")
         return stream_id
 
     def _names(self, encoded_topic: bytes, *, discovered: bool) -> tuple[str, str, bytes] | None:
@@ -176,8 +273,12 @@ class Mapping:
         # `discovered` says that the discovery of sensors wants the message, even if the definition lacks its topic.
         if not (discovered or self.is_own_topic(topic)) or self.excludes(topic):
             return None
+        return *self._names_by_topic(topic), msgspec.json.encode({"topic": topic})
+
+    def _names_by_topic(self, topic: str) -> tuple[str, str]:
+        """Return the stream id and the type of an event whose fields name neither. Raises InvalidRequest."""
         stream_id = self._by_topic.fill(topic)
-        event_type = self._type.fill(topic)
+        event_type = _DEFAULT_TYPE if self._type.fields else self._type.fill(topic)
         check_writable_stream_id(stream_id, self._limits, "the stream id")
         check_event_type(event_type, self._limits, "the event type")
-        return stream_id, event_type, msgspec.json.encode({"topic": topic})
+        return stream_id, event_type

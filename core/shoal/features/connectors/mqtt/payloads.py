@@ -23,9 +23,30 @@ _STRING_OR_NAN: Final = re.compile(
 """Matches whole strings too, as group 1, so that a "nan" inside a string is left alone."""
 _CONTROL: Final = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 _INVALID_BYTE: Final = re.compile(r"[\udc80-\udcff]")
+_NUMBER: Final = rb"[-+]?\d+(?:\.\d+)?"
+_READINGS: Final = re.compile(
+    rb"""\w=(?:["']|true|false|-?\d)|[,;|>\t] ?%b ?(?:[,;|<\t\r\n]|\Z)|\A%b ?(?:[,;|\t%%]|\xc2\xb0)|\A-?\d+\.\d+ \S"""
+    % (_NUMBER, _NUMBER)
+)
+"""Matches a value after `key=`, a number between separators as in CSV or XML, or one with more after it, as in 21 °C.
+
+States, sentences, times, versions and addresses have none of these.
+"""
+_OPENS_JSON: Final = re.compile(rb"(?:\[\s*)?\{")
 _SAMPLE_BYTES: Final = 1_024
 _PLAUSIBLE_S: Final = (946_684_800, 7_258_118_400)
 """The range of plausible Unix times, the years 2000 to 2199. It excludes the 1970 that an unset clock reports."""
+
+_AS_BYTES: Final = (
+    "stored as bytes, which charts and alarms cannot read: if the messages have readings, as Sparkplug's do, let the "
+    "sender publish JSON or plain numbers in UTF-8"
+)
+_AS_TEXT: Final = (
+    "stored as text, in which charts and alarms cannot read the readings: let the sender publish JSON or plain "
+    "numbers, or send line protocol over HTTP"
+)
+REMARKS: Final = (_AS_BYTES, _AS_TEXT)
+"""The results of `fallback_of` that need not be a mistake, since a topic may be meant for photos or logs."""
 
 
 def data_of(payload: bytes, limits: Limits) -> tuple[bytes, str | None, Any]:
@@ -71,19 +92,15 @@ def _from_latin_1(text: bytes) -> bytes:
 
 
 def fallback_of(payload: bytes, value: Any) -> str | None:
-    """Return a warning if the payload looks like text or JSON, but `data_of` gave `value` without reading it so."""
+    """Return a warning or one of the `REMARKS` if `data_of` gave `value` without reading what the payload holds."""
     if value is None:
-        # Apart from NUL and ESC, text is taken to be more than half ASCII, with at most 5 % control characters.
-        start = payload[:_SAMPLE_BYTES].replace(b"\0", b"")
-        mostly_ascii = 2 * len(start.decode("ascii", "ignore")) > len(start)
-        if mostly_ascii and len(_CONTROL.findall(start.replace(b"\x1b", b""))) <= len(start) // 20:
-            return (
-                "stored as bytes, which charts and alarms cannot read, because the text is not UTF-8 or has control "
-                "characters: make the device send plain UTF-8"
-            )
-    elif payload.lstrip().startswith(b"{") and value.get("value") == payload.decode(errors="replace"):
+        return _AS_BYTES
+    if type(text := value.get("value")) is not str or text != payload.decode(errors="replace"):
+        return None
+    start = payload.removeprefix(BOM_UTF8).strip()[:_SAMPLE_BYTES]
+    if _OPENS_JSON.match(start):
         return "stored as text in the field value, because it is not valid JSON: check what the device sends"
-    return None
+    return _AS_TEXT if _READINGS.search(start) else None
 
 
 def time_of(value: Any, zone: tzinfo | None, now_us: int) -> int:

@@ -10,6 +10,7 @@ import msgspec
 
 from shoal.features.connectors.connector import ConnectorContext
 from shoal.features.connectors.mqtt.packets import Message
+from shoal.features.connectors.mqtt.payloads import REMARKS
 from shoal.features.connectors.views import Counts, Refusal
 
 # A problem's kind is told from its texts: a lost session has the subject `_SESSION`, a warning has a reason that begins
@@ -29,7 +30,7 @@ def _kind(refusal: Refusal) -> str:
 
 
 class Problems:
-    """Keeps the latest lost sessions, lost messages and warnings. One kind never displaces another."""
+    """Keeps the latest lost sessions, lost messages, warnings and remarks. One kind never displaces another."""
 
     def __init__(self, context: ConnectorContext) -> None:
         self._context = context
@@ -39,11 +40,18 @@ class Problems:
         self._refusals = saved.refusals
         self._unsaved = False
         self._warned_ms: list[int] = []
+        self._remarks: dict[str, dict[bytes, None]] = {each: {} for each in REMARKS}
+        """The latest topics of each remark. They are not saved, because cameras would cause writes for ever."""
 
     @property
     def counts(self) -> Counts:
         """The counts of skipped and lost messages, and the latest problems."""
         return Counts(skipped=self.skipped, lost=self._lost, refusals=self._refusals)
+
+    @property
+    def remarks(self) -> list[Refusal]:
+        """The topics whose latest messages charts and alarms cannot read."""
+        return [self._refusal(topic, how) for how, topics in self._remarks.items() for topic in topics]
 
     @property
     def unsaved_losses(self) -> dict[str, Counts]:
@@ -82,6 +90,16 @@ class Problems:
                 _log.warning(
                     "%s, topic %s: %s", self._context.activity.label, refusal.subject, refusal.reason
                 )
+
+    def remark(self, topic: bytes, how: str | None) -> None:
+        """Record which of the `REMARKS` applies to a topic's latest message, or with None, that none does."""
+        for each, topics in self._remarks.items():
+            if each != how:
+                topics.pop(topic, None)
+            elif topic not in topics:
+                topics[topic] = None
+                if len(topics) > _KEPT:
+                    del topics[next(iter(topics))]
 
     def withdraw(self, topic: bytes, how: str) -> None:
         """Remove a warning that no longer applies."""

@@ -8,7 +8,8 @@ The input calls `prepare` before it connects, `connected` afterwards, and `recor
 - retained messages that are stored already.
 
 The other messages are appended in one atomic write with `_LastBatch`, so what is remembered about them always agrees
-with the stored events.
+with the stored events. If messages are split into many events, a batch takes several such writes, but the events of
+one message always share a write.
 """
 
 # `SavedSession` and `_LastBatch` are *documents*: replicated state that the store hides from clients. Loading one gives
@@ -29,6 +30,7 @@ from shoal.base.ids import EventIds
 from shoal.errors import InvalidRequest, StreamTombstoned, Unavailable
 from shoal.features.connectors.connector import ConnectorContext
 from shoal.features.connectors.mqtt.copies import Copies
+from shoal.features.connectors.mqtt.inbox import BATCH_BYTES
 from shoal.features.connectors.mqtt.last_messages import (
     Last,
     Topics,
@@ -37,19 +39,24 @@ from shoal.features.connectors.mqtt.last_messages import (
     unpacked,
     without_known,
 )
-from shoal.features.connectors.mqtt.mapping import Mapped, Mapping, is_own, origin_of
+from shoal.features.connectors.mqtt.mapping import Converted, Mapped, Mapping, is_own, origin_of
 from shoal.features.connectors.mqtt.packets import Message
+from shoal.features.connectors.mqtt.payloads import REMARKS
 from shoal.features.connectors.mqtt.problems import Problems
 from shoal.features.connectors.mqtt.redeliveries import Redeliveries
 from shoal.features.connectors.views import Counts
 from shoal.model.machine.commands import TimedWrite
 from shoal.model.machine.feature_levels import RETAIN_SHOWN
-from shoal.outbound.mqtt import new_client_id
+from shoal.outbound.mqtt import RECEIVE_MAXIMUM, new_client_id
 from shoal.store.documents import Revision
 from shoal.types import ANY_VERSION, timestamp
 
 _FORMER_FILTERS: Final = 4_096
 _TIMED_TOPICS: Final = 10_000
+_TOMBSTONES: Final = 10_000
+# A write takes no further message once it has this many events or bytes.
+_WRITE_EVENTS: Final = RECEIVE_MAXIMUM
+_WRITE_BYTES: Final = BATCH_BYTES
 
 
 class SavedSession(msgspec.Struct):
@@ -130,6 +137,8 @@ class Recorder:
         self._resumed = self._has_new_id = False
         self._timed: set[int] = set()
         """The hashes of the topics on which a message has had a valid time field."""
+        self._tombstoned: set[str] = set()
+        """Streams of items that were deleted permanently. Each would otherwise cost every message a refused write."""
 
     async def session(self) -> Revision[SavedSession]:
         """Load the MQTT session state that is saved under this input connector's name. Raises Unavailable.
@@ -225,12 +234,35 @@ class Recorder:
         While the store is unavailable, this method keeps retrying. Without `retries`, it raises Unavailable.
         The broker may still repeat the last `unconfirmed_acks` messages before these.
         """
-        batch_id, *event_ids = self._ids.take(len(messages) + 1)
         self._redeliveries.begin_batch(messages)
-        mapped = self._map(messages, event_ids)
-        # Remember at least the messages that the broker may still repeat. One without a packet id is never repeated.
-        self._redeliveries.end_batch(unconfirmed_acks + sum(bool(each.packet_id) for each in messages))
-        events: list[tuple[Message, Mapped]] = []
+        stored = events = size_bytes = 0
+        in_flight = unconfirmed_acks
+        pairs: list[tuple[Message, Converted | None]] = []
+        origin = origin_of(self._store.name, self._store.history).encode()
+        now_us = self._context.clock.wall().epoch_us
+        for number, message in enumerate(messages, 1):
+            # The broker may repeat all that have a packet id, because none is acknowledged before the last write.
+            in_flight += bool(message.packet_id)
+            # Both must see every message.
+            if any([self._redeliveries.is_repeat(message), self._copies.is_copy(message)]):
+                self.problems.skipped += 1
+            else:
+                pairs.append((message, converted := self._convert(message, origin, now_us)))
+                if converted and self._mapping.lists:
+                    events += len(converted.events)
+                    size_bytes += converted.size_bytes
+                    await asyncio.sleep(0)  # Splitting a whole batch at once would hold up the event loop.
+            if events >= _WRITE_EVENTS or size_bytes >= _WRITE_BYTES or number == len(messages):
+                self._redeliveries.end_batch(in_flight)
+                stored += await self._write(pairs)
+                pairs = []
+                events = size_bytes = 0
+        return stored
+
+    async def _write(self, pairs: Sequence[tuple[Message, Converted | None]]) -> int:
+        """Store messages in one atomic write, and return the number of events."""
+        batch_id = self._new_id()
+        kept: list[tuple[Message, Converted]] = []
         batch = None
         for attempt in count(1):
             try:
@@ -241,12 +273,12 @@ class Recorder:
                 # because a second pass could take the messages of the first attempt for known ones.
                 if batch is None:
                     changes = (await self._last_batch()).value.topics
-                    events, changes = await without_known(
-                        self._context, changes, mapped, resumed=self._resumed, sparing=self._sparing
+                    kept, changes = await without_known(
+                        self._context, changes, pairs, resumed=self._resumed, sparing=self._sparing
                     )
-                    self.problems.skipped += sum(each is not None for _, each in mapped) - len(events)
+                    self.problems.skipped += sum(each is not None for _, each in pairs) - len(kept)
                     batch = _LastBatch(batch_id, self._redeliveries.recent, changes)
-                await self._append(events, batch)
+                await self._append(kept, batch)
                 await self.problems.save()
                 break
             except Unavailable as error:
@@ -254,78 +286,111 @@ class Recorder:
                     raise
                 self._context.activity.failed(f"the messages cannot be stored now: {error.detail}")
                 await asyncio.sleep(backoff(attempt, 0.05, 2))
-        return len(events)
+        return sum(len(each.events) for _, each in kept)
 
-    def _map(
-        self, messages: Sequence[Message], event_ids: Sequence[bytes]
-    ) -> list[tuple[Message, Mapped | None]]:
-        """Leave out repeats and copies, and pair each other message with its event, if it has one."""
-        store = self._store.name
-        history = self._store.history
-        now_us = self._context.clock.wall().epoch_us
-        origin = origin_of(store, history).encode()
-        pairs: list[tuple[Message, Mapped | None]] = []
-        for message, event_id in zip(messages, event_ids, strict=True):
-            # Both must see every message.
-            if any([self._redeliveries.is_repeat(message), self._copies.is_copy(message)]):
-                self.problems.skipped += 1
-                continue
-            mapped = None
-            try:
-                if not is_own(message.payload, store, history, origin):
-                    mapped = self._mapping.event_of(message, event_id, now_us)
-            except InvalidRequest as error:
-                self.problems.lose(message, error.detail)
-            else:
-                if mapped is None:
-                    self.problems.skipped += 1
-                else:
-                    self._warn(message, mapped)
-                    # With `--gather`, a message waits before it is stored, so the store's own time would be too late.
-                    if mapped.event.occurred_us is None and message.arrived_us is not None:
-                        mapped = mapped._replace(event=replace(mapped.event, occurred_us=message.arrived_us))
-            pairs.append((message, mapped))
-        return pairs
+    def _new_id(self) -> bytes:
+        return self._ids.take(1)[0]
 
-    def _warn(self, message: Message, mapped: Mapped) -> None:
+    def _convert(self, message: Message, origin: bytes, now_us: int) -> Converted | None:
+        """Return the events of a message, or count it as skipped or lost."""
+        whole = None
+        try:
+            if not is_own(message.payload, self._store.name, self._store.history, origin):
+                whole = self._mapping.event_of(message, self._new_id(), now_us)
+        except InvalidRequest as error:
+            self.problems.lose(message, error.detail)
+            return None
+        if whole is None:
+            self.problems.skipped += 1
+            return None
+        converted = self._mapping.split(message, whole, self._new_id, now_us)
+        self._warn(message, converted.events)
+        if converted.is_split and self._tombstoned:
+            self._divert(message, converted)
+        return converted
+
+    def _warn(self, message: Message, events: Sequence[Mapped]) -> None:
         """Report a message that is not stored as configured. A topic that has had its time field may omit it."""
         topic = hash(message.topic)
-        warning = mapped.warning
-        if mapped.event.occurred_us is not None and topic not in self._timed:
+        no_time_field = self._mapping.no_time_field
+        if topic not in self._timed and any(each.event.occurred_us is not None for each in events):
             if len(self._timed) < _TIMED_TOPICS:
                 self._timed.add(topic)
-            self.problems.withdraw(message.topic, self._mapping.no_time_field)
-        elif warning == self._mapping.no_time_field and topic in self._timed:
+            self.problems.withdraw(message.topic, no_time_field)
+        # A topic keeps only one warning, and any other says more than that of a missing time.
+        warning = None
+        for each in events:
+            if each.warning and warning in {None, no_time_field}:
+                warning = each.warning
+        remark = warning if warning in REMARKS else None
+        self.problems.remark(message.topic, remark)
+        if remark or (warning == no_time_field and topic in self._timed):
             warning = None
         if warning := self._copies.doubt(message) or warning:
             self.problems.warn(message.topic, warning)
 
-    async def _append(self, events: list[tuple[Message, Mapped]], batch: _LastBatch) -> None:
+    def _divert(self, message: Message, converted: Converted) -> None:
+        """Move the items whose streams are known to be deleted permanently to the stream of their topic."""
+        fallback = self._mapping.stream_of(message.topic.decode())
+        deleted = None
+        for at, each in enumerate(converted.events):
+            if each.stream_id in self._tombstoned and fallback not in {None, each.stream_id}:
+                deleted = each.stream_id
+                converted.events[at] = each._replace(stream_id=str(fallback))
+        if deleted is not None:
+            how = f"stored in its topic's stream, because an item's stream {deleted} was deleted permanently"
+            self.problems.warn(message.topic, how)
+
+    async def _append(self, kept: list[tuple[Message, Converted]], batch: _LastBatch) -> None:
         """Append the events in order of arrival, unless a previous attempt succeeded.
 
-        Events that cannot be stored are removed from `events`.
+        Events that cannot be stored are removed from `kept`.
         """
         # A successful save stores the batch's id, which ends the loop. If a stream was deleted permanently, the save is
-        # tried again without that stream's events.
+        # tried again without events for that stream.
         while (base := await self._last_batch()).value.id != batch.id:
             batch.losses = self.problems.unsaved_losses
             # Without an event, a loss or a change of a topic's last message, a write would record nothing of use.
-            if not events and not batch.losses and batch.topics.last == base.value.topics.last:
+            if not kept and not batch.losses and batch.topics.last == base.value.topics.last:
                 return
-            writes: list[TimedWrite] = []
-            for _, (stream_id, event, _) in events:
-                if not writes or writes[-1].stream_id != stream_id:
-                    writes.append(TimedWrite(stream_id, ANY_VERSION, []))
-                writes[-1].events.append(event)
             try:
-                await self._store.documents.save(base, packed(batch, sparing=self._sparing), writes=writes)
+                await self._store.documents.save(
+                    base, packed(batch, sparing=self._sparing), writes=_writes(kept)
+                )
             except StreamTombstoned as error:
-                for message, mapped in events:
-                    if mapped.stream_id == error.stream_id:
-                        self.problems.lose(message, f"{error.detail}: exclude the topic")
-                        # The message is not stored, so it must not be remembered as its topic's last one.
-                        batch.topics.last[short_digest(message.topic)] = Last()
-                events[:] = [each for each in events if each[1].stream_id != error.stream_id]
+                self._avoid(error, kept, batch)
+
+    def _avoid(
+        self, error: StreamTombstoned, kept: list[tuple[Message, Converted]], batch: _LastBatch
+    ) -> None:
+        """Divert the items of a stream that was deleted permanently, and count its other messages as lost."""
+        if len(self._tombstoned) >= _TOMBSTONES:
+            self._tombstoned.clear()
+        self._tombstoned.add(error.stream_id)
+        for message, converted in kept:
+            if converted.is_split:
+                self._divert(message, converted)
+            others = [each for each in converted.events if each.stream_id != error.stream_id]
+            if len(others) < len(converted.events):
+                remedy = "its other items are stored" if others else "exclude the topic"
+                self.problems.lose(message, f"{error.detail}: {remedy}")
+                converted.events[:] = others
+            if not others:
+                # The message is not stored, so it must not be remembered as its topic's last one.
+                batch.topics.last[short_digest(message.topic)] = Last()
+        kept[:] = [each for each in kept if each[1].events]
+
+
+def _writes(kept: Sequence[tuple[Message, Converted]]) -> list[TimedWrite]:
+    writes: list[TimedWrite] = []
+    for message, converted in kept:
+        for stream_id, event, _ in converted.events:
+            if not writes or writes[-1].stream_id != stream_id:
+                writes.append(TimedWrite(stream_id, ANY_VERSION, []))
+            # With `--gather`, a message waits before it is stored, so the store's own time would be too late.
+            has_waited = event.occurred_us is None and message.arrived_us is not None
+            writes[-1].events.append(replace(event, occurred_us=message.arrived_us) if has_waited else event)
+    return writes
 
 
 def _describe_gap(since_ms: int, until_ms: int, *, has_new_id: bool) -> str:

@@ -4,52 +4,59 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from shoal.errors import InvalidRequest
+from shoal.features.connectors.definitions import FIELD_PLACEHOLDER
+from shoal.features.connectors.mqtt.lists import Levels, field_of
 from shoal.features.connectors.mqtt.topics import PLACEHOLDER, check_template
-from shoal.model.series.series import field_path, value_at
 
 _OF_TOPIC: Final = ("name", "topic", *"123456789")
-_FIELD: Final = re.compile(r"\{(data\.([^{}]+))\}")
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
 class Template:
     """A text such as `{name}/{2}` or, `with_fields`, `radio/{data.id}`. A wrong one raises InvalidRequest.
 
-    `fields` maps each placeholder such as `data.id` to its path in the message.
+    `fields` maps each placeholder such as `data.id` to its field. With `split`, that may be a field of a list's items.
     """
 
-    def __init__(self, text: str, input_name: str, pointer: str, *, with_fields: bool = False) -> None:
+    def __init__(
+        self, text: str, input_name: str, pointer: str, *, with_fields: bool = False, split: bool = False
+    ) -> None:
         try:
             if with_fields:
-                check_template(_FIELD.sub("{data.FIELD}", text), (*_OF_TOPIC, "data.FIELD"))
+                check_template(FIELD_PLACEHOLDER.sub("{data.FIELD}", text), (*_OF_TOPIC, "data.FIELD"))
             else:
                 check_template(text, _OF_TOPIC)
         except ValueError as error:
             raise InvalidRequest(str(error), pointer=pointer) from None
         self._text = text
         self._input_name = input_name
-        self.fields = {name: field_path(path, pointer) for name, path in _FIELD.findall(text)}
+        self.fields = {
+            f"data.{path}": field_of(path, pointer, split=split) for path in FIELD_PLACEHOLDER.findall(text)
+        }
 
-    def values_in(self, data: Any) -> dict[str, str] | None:
-        """Return the text of each of `fields`, or None if the message lacks one. Raises InvalidRequest.
+    def fill_from(self, topic: str, levels: Levels, *, is_required: bool) -> str | None:
+        """Return the text for a message or an item, or None if there are no `fields`. Raises InvalidRequest.
 
-        Like a level of a topic, a text has no slash and no control character.
+        A missing field gives None too, unless it `is_required`. Like a level of a topic, a field's text has no slash
+        and no control character.
         """
         texts = {}
-        for name, path in self.fields.items():
-            value = value_at(data, path)
+        for name, field in self.fields.items():
+            value = field.value_in(levels)
             if value == "" or not isinstance(value, str | int | float):
+                if is_required:
+                    raise InvalidRequest(f"an item has no text or number for {name}")
                 return None
             text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
             if _CONTROL.search(text):
                 raise InvalidRequest(f"{name} has a control character")
             texts[name] = text.replace("/", "%2F")
-        return texts
+        return self.fill(topic, texts) if texts else None
 
     def fill(self, topic: str, values: Mapping[str, str] | None = None) -> str:
         """Return the text for a topic. Without `values`, each field becomes `*`. Raises InvalidRequest."""

@@ -88,11 +88,11 @@ const INPUT = {
 		textOption(
 			"Stream id",
 			"stream_template",
-			"{1}, {2} and so on are the topic's levels, and {data.id} is the message's field id.",
+			"{1}, {2} and so on are the topic's levels, and {data.id} is the message's field id. {data.values.*.id} makes one event of each item of the list values.",
 			"{name}/{topic}",
 		),
 		textOption("Event type", "type_template", "A template like that of the stream id.", "message"),
-		textOption("Time field", "time_field", "The field with the event's time, such as params.ts."),
+		textOption("Time field", "time_field", "The field with the event's time, such as params.ts or values.*.t."),
 		textOption("Time zone", "time_zone", "For times without a zone, such as Europe/Berlin or +01:00."),
 		{
 			name: "max_message_bytes",
