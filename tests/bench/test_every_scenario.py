@@ -76,6 +76,7 @@ async def test_every_command_of_the_shop_on_a_lan_waits_for_the_network(
     ("name", "finder"),
     [
         ("mqtt-in", (connectors, "mosquitto")),
+        ("mqtt-split", (connectors, "mosquitto")),
         ("mqtt-gather", (connectors, "mosquitto")),
         ("output-postgresql", (postgresql, "initdb")),
     ],

@@ -9,6 +9,7 @@ import asyncio
 import json
 import re
 import sys
+import time
 from functools import partial
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from click.testing import CliRunner
 
 from shoal_host.group import main
 from shoal_host.terminal.exits import NOT_FOUND
+from tests.support.fixtures.alarms import hurry, webhook
 from tests.support.fixtures.http_node import running_node
 from tests.support.processes.shoald import clean_environ, free_port
 from tests.support.servers.mosquitto import Mosquitto
@@ -114,6 +116,22 @@ async def test_a_reading_goes_from_a_sensor_to_the_query_for_grafana(tmp_path, b
     assert [row.split("|")[1:] for row in rows] == [["home/zigbee2mqtt/cellar", "12.5"]]
     power = "SELECT data->'ENERGY'->'Power' FROM shoal_events WHERE stream_id = 'home/tele/plug/SENSOR'"
     assert await asyncio.to_thread(postgresql.sql, power, database) == ["41"]
+
+
+@pytest.mark.slow
+async def test_the_phone_hears_of_one_tag_in_a_gateways_list(tmp_path, broker, monkeypatch):
+    hurry(monkeypatch)
+    async with running_node(tmp_path) as node, webhook() as phone:
+        script = EXAMPLES["gateway"].replace("mqtt://broker.local", broker.url)
+        script = script.replace("https://ntfy.sh/TOPIC", phone.url)
+        commands = re.findall(r"^shoal (.+)", script, re.MULTILINE)
+        assert_printed(shown_in(script), "".join([await shoal(node, each) for each in commands]))
+        await eventually(
+            partial(status_at, node, "/v1/inputs/lab"), lambda status: status["state"] == "running"
+        )
+        message = EXAMPLES["tags"].replace("1800000000", str(int(time.time()) - 1))
+        await asyncio.to_thread(broker.publish, "iotgateway", message)
+        assert await phone.next() == re.search(r"`(\[firing] cold: .+?)`", MANUAL)[1]
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -29,18 +30,20 @@ def stored(node):
 
 
 @pytest.mark.parametrize(
-    ("victim", "rounds", "gather_ms"),
+    ("victim", "rounds", "gather_ms", "items"),
     [
-        ("node", 1, 0),
-        ("node", 1, 1_000),
+        ("node", 1, 0, 0),
+        ("node", 1, 1_000, 0),
+        ("node", 1, 0, 5),
+        pytest.param("leader", 4, 0, 5, marks=pytest.mark.soak),
         *(
-            pytest.param(each, 4, gather_ms, marks=pytest.mark.soak)
+            pytest.param(each, 4, gather_ms, 0, marks=pytest.mark.soak)
             for each in ("node", "leader", "broker")
             for gather_ms in (0, 1_000)
         ),
     ],
 )
-def test_no_message_is_lost_or_reordered(tmp_path, victim, rounds, gather_ms):
+def test_no_message_is_lost_or_reordered(tmp_path, victim, rounds, gather_ms, items):
     chance = random.Random(FIRST_SEED)
     names = ("a", "b", "c") if victim == "leader" else ("a",)
     with closing(Mosquitto()) as broker, running(tmp_path, *names) as nodes, ThreadPoolExecutor(1) as pool:
@@ -50,6 +53,8 @@ def test_no_message_is_lost_or_reordered(tmp_path, victim, rounds, gather_ms):
             return nodes[0].call("GET", "/v1/inputs")["inputs"][0]["status"]
 
         definition = {"url": broker.url, "topics": ["t/+"], "gather_ms": gather_ms}
+        if items:
+            definition["stream_template"] = "home/{data.*.id}"
         eventually_sync(
             lambda: nodes[0].call("PUT", "/v1/inputs/home", definition),
             ignoring=OSError,
@@ -69,6 +74,11 @@ def test_no_message_is_lost_or_reordered(tmp_path, victim, rounds, gather_ms):
                     timeout_s=PATIENCE_S,
                 )
             messages = [(f"t/{n % 7}", str(n)) for n in range(first, first + PER_ROUND)]
+            if items:
+                readings = [{"id": topic, "value": int(number)} for topic, number in messages]
+                messages = [
+                    ("t/all", json.dumps(readings[at : at + items])) for at in range(0, PER_ROUND, items)
+                ]
             publishing = pool.submit(broker.publish_all, messages)
             if victim == "broker":
                 publishing.result()
@@ -91,4 +101,6 @@ def test_no_message_is_lost_or_reordered(tmp_path, victim, rounds, gather_ms):
             timeout_s=PATIENCE_S,
         )
     assert [*dict.fromkeys(numbers)] == [*range(rounds * PER_ROUND)]
+    if items:  # A message that is stored twice has all its items both times.
+        assert len(numbers) % items == 0
     assert len(numbers) <= (rounds + 1) * PER_ROUND

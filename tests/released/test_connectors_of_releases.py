@@ -15,7 +15,7 @@ from shoal.errors import InvalidRequest
 from shoal.features.connectors import running_connector
 from shoal.features.connectors.definitions import InputDefinition
 from shoal.model.machine.feature_levels import CONNECTORS
-from tests.released.test_alarms_of_releases import level_2, released_node  # noqa: F401 - a fixture
+from tests.released.test_alarms_of_releases import built, level_2, released_node  # noqa: F401 - a fixture
 from tests.support.fakes.output_target import set_output, until_status
 from tests.support.fixtures.http_node import HttpNode, running_node
 from tests.support.released import data as kept
@@ -47,6 +47,19 @@ async def test_a_follower_names_the_remedy_while_the_release_leads(level_2, tmp_
         node = HttpNode(members[0].url, session)
         refused = await node.call("PUT", "/v1/outputs/central", {"url": "mqtt://127.0.0.1:1"})
         assert "update every node, then run `shoal cluster confirm`" in refused.json["detail"]
+
+
+@pytest.mark.slow
+async def test_a_follower_keeps_a_star_from_a_leader_that_would_take_it_for_a_key(tmp_path):
+    release = await asyncio.to_thread(built, "7fdfafe")
+    async with cluster(tmp_path, release) as members, aiohttp.ClientSession() as session:
+        await replace_release(members[:1], None, members)
+        await members[1].lead()
+        node = HttpNode(members[0].url, session)
+        definition = {"url": "mqtt://127.0.0.1:1", "topics": ["a"]}
+        refused = await node.call("PUT", "/v1/inputs/home", definition | {"time_field": "values.*.t"})
+        assert "needs feature level 9" in refused.json["detail"]
+        assert (await node.call("PUT", "/v1/inputs/home", definition)).status == 200
 
 
 @pytest.mark.parametrize("commit", kept.commits_from(CONNECTORS), scope="session")

@@ -109,6 +109,9 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
             "microcontroller", "uploads from MicroPython, compared with the HTTP API", microcontroller.rows
         ),
         Scenario("mqtt-in", "an MQTT input, compared with a bare subscriber", connectors.mqtt_in),
+        Scenario(
+            "mqtt-split", "readings that are split from lists, compared with flat ones", connectors.mqtt_split
+        ),
         Scenario("mqtt-gather", "bytes to disk per MQTT reading, with --gather", connectors.mqtt_gathered),
         Scenario("line-protocol", "line protocol, compared with appending", connectors.line_protocol),
         Scenario(

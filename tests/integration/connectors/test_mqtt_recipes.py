@@ -1,4 +1,4 @@
-"""The manual's commands for radios, farms and boats, with messages of each sender's shape, through Mosquitto."""
+"""The manual's commands for radios, farms, boats and gateways, with each sender's messages through Mosquitto."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.cli.test_cluster import shoal
+from tests.integration.connectors.test_board_broker import json_when
 from tests.integration.connectors.test_mqtt import broker, site  # noqa: F401 - fixtures
 from tests.integration.connectors.test_mqtt_bridges import leading
 from tests.released.test_alarms_of_releases import built, released_node
@@ -70,9 +71,54 @@ MESSAGES = {
         "signalk/delta",
         {
             "context": "vessels.self",
-            "updates": [{"values": [{"path": "electrical.batteries.house.voltage", "value": 12.5}]}],
+            "updates": [
+                {"values": [{"path": "navigation.speedOverGround", "value": 2.1}]},
+                {
+                    "source": {"pgn": 127508},
+                    "values": [
+                        {"path": "electrical.batteries.house.current", "value": 20},
+                        {"path": "electrical.batteries.house.voltage", "value": 12.5},
+                    ],
+                },
+            ],
         },
     ),
+}
+GATEWAYS = {
+    sender: rest
+    for sender, *rest in re.findall(r"^\| ([^|]+) \| `(--stream.+?)` \| `(.+?)` \|", MANUAL, re.MULTILINE)
+}
+TAGS = (("a", 4.5), ("b", -80.25))
+SECOND = 1_782_907_200
+TIME = "2026-07-01T12:00:00.0000000Z"
+LISTS = {
+    "Kepware's IoT Gateway": {
+        "timestamp": SECOND * 1000 + 9,
+        "values": [{"id": name, "v": value, "q": True, "t": SECOND * 1000} for name, value in TAGS],
+    },
+    "Siemens Industrial Edge": {
+        "seq": 7,
+        "vals": [{"id": name, "val": value, "ts": TIME, "qc": 3} for name, value in TAGS],
+    },
+    "Siemens CloudConnect 7, as JSON PubSub": {
+        "Timestamp": TIME,
+        "DataItems": [
+            {"Variable": name, "Type": "REAL", "Value": str(value), "QualityCode": "GOOD"}
+            for name, value in TAGS
+        ],
+    },
+    "Telegraf, as JSON in batches": {
+        "metrics": [
+            {"fields": {"level": value}, "name": "tank", "tags": {"host": name}, "timestamp": SECOND}
+            for name, value in TAGS
+        ]
+    },
+    "Neuron, in the tags format": {
+        "node": "plc",
+        "group": "fast",
+        "timestamp": SECOND * 1000,
+        "tags": [{"name": name, "value": value} for name, value in TAGS],
+    },
 }
 
 
@@ -116,6 +162,24 @@ async def test_a_recipe_gives_a_tile_and_an_alarm_that_can_miss_its_sensor(tmp_p
     first, *others = tile["fields"]
     assert (first["field"], first["label"], first["silent_after_us"]) == (field, label, 25 * 3_600 * 10**6)
     assert all(each["diagnostic"] for each in others)
+
+
+@pytest.mark.parametrize("sender", sorted({*GATEWAYS, *LISTS}))
+async def test_a_gateways_options_give_each_tag_a_tile_that_leads_with_its_value(tmp_path, broker, sender):
+    async def leading_fields():
+        tiles = (await node.call("GET", "/v1/latest")).json["streams"]
+        return [(tile["fields"][0]["field"], tile["fields"][0]["value"], tile["epoch_us"]) for tile in tiles]
+
+    options, field = GATEWAYS[sender]
+    async with running_node(tmp_path) as node:
+        await shoal(
+            "input", "set", "lab", broker.url, "--topic", "gw", *shlex.split(options), "--url", node.url
+        )
+        await json_when(node, "/v1/inputs/lab", lambda found: found["status"]["state"] == "running")
+        await asyncio.to_thread(broker.publish, "gw", json.dumps(LISTS[sender]))
+        expected = [(field.replace("NAME", "level"), value, SECOND * 10**6) for _, value in TAGS]
+        await eventually(leading_fields, equal_to(expected))
+        assert (await node.call("GET", "/v1/inputs/lab")).json["status"]["refusals"] == []
 
 
 async def test_radios_that_differ_in_channel_or_id_get_their_own_streams(tmp_path, broker):

@@ -53,6 +53,15 @@ async def mqtt_in(bench: Bench) -> list[Row]:
     return await _compare(bench, name, what, receive, "paho, which only acknowledges", _MOST_MESSAGES)
 
 
+async def mqtt_split(bench: Bench) -> list[Row]:
+    """Compare readings that an MQTT input splits from lists with the same readings in a message each."""
+    name = "mqtt-split"
+    what = f"MQTT in, split from lists of {_SERIES}"
+    if mosquitto() is None:
+        return [Row(name, what, problem=NO_MOSQUITTO)]
+    return await _compare(bench, name, what, split_readings, "a message for each reading", _MOST_MESSAGES)
+
+
 async def mqtt_gathered(bench: Bench) -> list[Row]:
     """Measure how much an MQTT input writes to the disk for each reading, with and without `gather_ms`."""
     name = "mqtt-gather"
@@ -308,23 +317,61 @@ async def bytes_for_readings(directory: str, readings: int, gather_ms: int) -> i
         return resource.getrusage(resource.RUSAGE_CHILDREN).ru_oublock * _BLOCK_BYTES
 
 
-async def receive(directory: str, events: int) -> Seconds:
-    """Time how long a plain MQTT client and a node each take to receive a backlog from a broker.
-
-    Runs in a child process.
-    """
+def _publish(port: int, messages: Iterable[tuple[str, bytes]], *, retain: bool = False) -> None:
     from paho.mqtt import client as paho
-    from paho.mqtt import enums, publish
+    from paho.mqtt import publish
 
     # Hide a harmless "not connected" log message that paho's `publish` emits after it disconnects. Real failures raise
     # an exception or time out.
     logging.getLogger(paho.__name__).addFilter(
         lambda record: "MQTT_CS_DISCONNECTED" not in record.getMessage()
     )
-    async with broker(directory) as port, _node(directory, "node") as node:
-        publish.single("sensors/ready", "1", qos=1, retain=True, hostname="127.0.0.1", port=port)
-        await node.define("inputs", url=f"mqtt://127.0.0.1:{port}", topics=["sensors/+"])
+    publish.multiple([(*each, 1, retain) for each in messages], hostname="127.0.0.1", port=port)
+
+
+@asynccontextmanager
+async def _subscribed(directory: str, name: str, **options: str) -> AsyncIterator[tuple[_Node, int]]:
+    """Yield a node whose input has stored one retained message, and the port of its broker."""
+    async with broker(directory) as port, _node(directory, name) as node:
+        _publish(port, [("sensors/ready", b"1")], retain=True)
+        await node.define("inputs", url=f"mqtt://127.0.0.1:{port}", topics=["sensors/+"], **options)
         await _seconds_until(lambda: node.has(1))
+        yield node, port
+
+
+async def split_readings(directory: str, events: int) -> Seconds:
+    """Time how long a node takes to store a backlog of readings in lists, and in a message each.
+
+    Both give the same streams, data and times. Runs in a child process.
+    """
+
+    async def store_s(name: str, path: str, payloads: Iterable[Any]) -> float:
+        options = {"stream_template": f"lab/{{data.{path}id}}", "time_field": f"{path}t"}
+        async with _subscribed(directory, name, **options) as (node, port):
+            node.process.suspend()
+            try:
+                _publish(port, (("sensors/gateway", msgspec.json.encode(each)) for each in payloads))
+            finally:
+                node.process.resume()
+            return await _seconds_until(lambda: node.has(events + 1))
+
+    first_ms = time.time_ns() // 10**6 - events
+    readings = [
+        {"id": f"Line.PLC.Tag{n % _SERIES}", "v": n / 10, "q": True, "t": first_ms + n} for n in range(events)
+    ]
+    lists = ({"values": readings[at : at + _SERIES]} for at in range(0, events, _SERIES))
+    return await store_s("split", "values.*.", lists), await store_s("flat", "", readings)
+
+
+async def receive(directory: str, events: int) -> Seconds:
+    """Time how long a plain MQTT client and a node each take to receive a backlog from a broker.
+
+    Runs in a child process.
+    """
+    from paho.mqtt import client as paho
+    from paho.mqtt import enums
+
+    async with _subscribed(directory, "node") as (node, port):
         seen: list[int] = []
         plain = paho.Client(enums.CallbackAPIVersion.VERSION2, protocol=paho.MQTTv5)
         plain.on_message = lambda _client, _data, message: seen.append(message.mid)
@@ -343,10 +390,7 @@ async def receive(directory: str, events: int) -> Seconds:
         take_s(1)
         node.process.suspend()
         try:
-            messages: list[Any] = [
-                (f"sensors/{n % _SERIES}", b'{"count":%d}' % n, 1, False) for n in range(events)
-            ]
-            publish.multiple(messages, hostname="127.0.0.1", port=port)
+            _publish(port, ((f"sensors/{n % _SERIES}", b'{"count":%d}' % n) for n in range(events)))
             theirs = take_s(events + 1)
         finally:
             node.process.resume()
