@@ -64,12 +64,15 @@ async def test_a_retained_message_is_stored_again_only_if_any_item_has_changed(s
             assert await site.values() == expected
 
 
-async def test_a_backlog_takes_several_writes_of_whole_messages_and_survives_a_failure(site, monkeypatch):
+@pytest.mark.parametrize(("items", "envelope_bytes"), [(300, 0), (10, 30_000)])
+async def test_a_backlog_takes_several_writes_of_whole_messages_and_survives_a_failure(
+    site, monkeypatch, items, envelope_bytes
+):
     async def save(base, content, secrets=None, *, writes=()):
         await original(base, content, secrets, writes=writes)
         if writes:
             sizes.append(sum(len(each.events) for each in writes))
-            if len(sizes) == 2:
+            if len(sizes) == 5:
                 raise OutcomeUnknown("the leader has changed")
 
     async def new_leader():
@@ -81,15 +84,18 @@ async def test_a_backlog_takes_several_writes_of_whole_messages_and_survives_a_f
 
     original, sizes = site.store.documents.save, []
     monkeypatch.setattr(site.store.documents, "save", save)
+    numbers = [*range(24 * items)]
+    readings = [{"id": number % 2, "value": number} for number in numbers]
     payloads = [
-        tags(*(f"{'ab'[n % 2]}{n}" for n in range(at, at + 300))).encode() for at in range(0, 6_000, 300)
+        json.dumps({"value": readings[at : at + items], "note": "x" * envelope_bytes}).encode()
+        for at in numbers[::items]
     ]
     backlog = [Message(b"gw", each, len(each), packet_id) for packet_id, each in enumerate(payloads, 2)]
     with pytest.raises(OutcomeUnknown):
         await (await new_leader()).record(backlog)
     await (await new_leader()).record([each._replace(dup=True) for each in backlog])
-    assert [each.data["value"] for each in await site.store.streams.read_all(count=10_000)] == [*range(6_000)]
-    assert all(each % 300 == 0 and each < 2_000 for each in sizes)
+    assert [each.data["value"] for each in await site.store.streams.read_all(count=10_000)] == numbers
+    assert sizes == [4 * items] * 6
 
 
 async def test_an_item_whose_stream_was_deleted_permanently_goes_to_the_topics_stream(site):
