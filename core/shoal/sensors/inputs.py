@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
+from shoal.model.series.series import FieldPath
 from shoal.types import Event
 
 
@@ -22,7 +23,15 @@ class Uptime(NamedTuple):
     route: tuple[str, ...]
 
 
+class Parting(NamedTuple):
+    """An input, such as `input home`, and the stream template with which it would part a stream's sensors, if any."""
+
+    input: str
+    template: str | None
+
+
 class Inputs(NamedTuple):
-    """`uptime` takes a store's name and an event, and returns None unless one of its inputs stores such events."""
+    """Both functions take a store's name and an event, and return None unless one of its inputs stores such events."""
 
     uptime: Callable[[str, Event], Awaitable[Uptime | None]]
+    parting: Callable[[str, Event, Sequence[FieldPath]], Awaitable[Parting | None]]

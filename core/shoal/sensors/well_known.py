@@ -153,7 +153,7 @@ TASMOTA_ENERGY: Final = _table(
 _DIAGNOSTICS: Final = (
     "device_temperature internal_temperature overtemperature power_outage_count trigger_count last_seen update "
     "update_available uptime uptime_sec heap signal signal_strength snr lqi battery battery_voltage battery_state "
-    "id channel mic protocol by_minute minute_ts ts timestamp firmware availability lwt bat_status "
+    "id channel mic protocol by_minute minute_ts ts timestamp firmware availability lwt bat_status qc qx "
     "power_on_behavior power_outage_memory indicator_mode child_lock color_mode calibration precision sensitivity"
 )
 DIAGNOSTICS: Final = frozenset(_DIAGNOSTICS.split())

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
+import re
 import shlex
 from random import Random
 
@@ -10,7 +13,12 @@ import pytest
 from shoal.model.descriptions.overrides import OverrideChange
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent
-from tests.support.fixtures.alarms import surveyed, with_inputs
+from tests.integration.connectors.test_mqtt import broker  # noqa: F401 - a fixture
+from tests.support.fixtures.alarms import hurry, set_alarm, surveyed, webhook, with_inputs
+from tests.support.fixtures.http_node import running_node
+from tests.support.waiting import eventually
+
+# ruff: noqa: F811 - the imported fixture is an argument of a test
 
 PAIR = ["a", "b"] * 4
 
@@ -32,8 +40,8 @@ async def warned(plant, field, messages, *, through_input=True):
     return await surveyed(plant, 31)
 
 
-def template_in(finding):
-    return shlex.split(finding.what.partition("--stream-template ")[2].partition(". Then")[0])[0]
+def template_in(advice):
+    return shlex.split(advice.partition("--stream-template ")[2].partition(". Then")[0])[0]
 
 
 @pytest.mark.parametrize(
@@ -73,7 +81,7 @@ async def test_names_that_take_turns_warn_with_their_template(plant, field, mess
     (found,) = await warned(plant, field, messages)
     assert found.level == "warning"
     assert "input home" in found.what
-    assert template_in(found) == "{name}/{topic}/" + placeholders
+    assert template_in(found.what) == "{name}/{topic}/" + placeholders
 
 
 async def test_hiding_the_tile_ends_the_warning_also_for_a_named_stream(plant):
@@ -118,3 +126,78 @@ def orders(make):
 )
 async def test_other_names_stay_quiet(plant, messages, through_input):
     assert await warned(plant, "t", messages, through_input=through_input) == []
+
+
+def kepware(at, values):
+    tags = [{"id": name, "v": value, "q": True} for name, value in values.items()]
+    return [{"values": tags[at % 2 :] + tags[: at % 2]}]
+
+
+def signal_k(values):
+    return [
+        {"updates": [{"source": {"name": name}, "values": [{"path": "temperature", "value": value}]}]}
+        for name, value in values.items()
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("template", "field", "messages"),
+    [
+        (
+            None,
+            "fields.t",
+            lambda _, values: [{"tags": {"name": n}, "fields": {"t": v}} for n, v in values.items()],
+        ),
+        (None, "values.0.v", kepware),
+        (None, "value.0.v", lambda at, values: [kepware(at, values)[0]["values"]]),
+        (
+            "lab/{data.tags.*.name}",
+            "v",
+            lambda _, values: [{"node": n, "tags": [{"name": "t", "v": v}]} for n, v in values.items()],
+        ),
+        (
+            "lab/{data.tags.*.kind}",
+            "v",
+            lambda _, values: [{"tags": [{"kind": "t", "id": n, "v": v} for n, v in values.items()]}],
+        ),
+        ("lab/{data.updates.*.values.*.path}", "value", lambda _, values: signal_k(values)),
+    ],
+    ids=["Telegraf", "Kepware", "a bare list", "split by tags", "split by kinds", "Signal K"],
+)
+async def test_after_the_advice_the_phone_hears_of_the_warm_freezer(
+    tmp_path, monkeypatch, broker, template, field, messages
+):
+    async def set_input(template):
+        definition = {"url": broker.url, "topics": ["gateway"], "stream_template": template}
+        await node.call("PUT", "/v1/inputs/lab", definition, raise_for_status=True)
+        await eventually(
+            lambda: node.call("GET", "/v1/inputs/lab"),
+            lambda reply: reply.json["status"]["state"] == "running",
+        )
+
+    async def publish(rounds, second):
+        for at in range(rounds):
+            for message in messages(at, {"one": -80 - at / 10, "two": second - at / 10}):
+                await asyncio.to_thread(broker.publish, "gateway", json.dumps(message))
+
+    hurry(monkeypatch)
+    async with running_node(tmp_path) as node, webhook() as phone:
+        await set_input(template)
+        await publish(6, -79)
+        await eventually(
+            lambda: node.call("GET", "/v1/inputs/lab"), lambda reply: reply.json["status"]["transferred"] >= 6
+        )
+        await set_alarm(node, "trouble", {"kind": "problem", "warnings": True}, phone.url)
+        await set_alarm(node, "thaw", {"kind": "value", "field": field, "above": -70}, phone.url, for_ms=300)
+        advice = await phone.next()
+        (shared,) = (await node.call("GET", "/v1/alarms/thaw")).json["sensors"]["titles"]
+        await set_input(template_in(advice))
+        new_field = re.search(r"watch the field (\S+) of", advice)
+        condition = {"kind": "value", "field": new_field[1] if new_field else field, "above": -70}
+        await set_alarm(node, "thaw", condition, phone.url, for_ms=300)
+        await node.call("PATCH", f"/v1/overrides?stream={shared}", {"hidden": True}, raise_for_status=True)
+        await publish(2, -40)
+        over, fired = sorted([await phone.next(), await phone.next()], reverse=True)
+        assert over == "[over] trouble: the problem with alarm thaw is solved"
+        assert f"in {shared}/two is -40" in fired

@@ -167,6 +167,7 @@ async def test_a_thousand_runs_outlast_a_restart_and_their_events_with_few_write
             await send(lab)
         assert firing(lab) == set()
         await send(lab)
+        await lab.after(1)
         shown = lab.alarms.get("a").view()
         assert len(shown.firing) + shown.more.count == 1_000
 

@@ -14,7 +14,8 @@ from shoal.http.board_health import Health, read_health
 from shoal.http.findings import collect
 from shoal.http.protocol.auth import EVERYTHING
 from shoal.http.protocol.context import Context
-from shoal.sensors.inputs import Inputs, Uptime
+from shoal.model.series.series import FieldPath
+from shoal.sensors.inputs import Inputs, Parting, Uptime
 from shoal.types import Event
 
 
@@ -59,6 +60,10 @@ class ClusterMembers:
     async def input_uptime(self, store: str, event: Event) -> Uptime | None:
         inputs = self._context.parts.get(Inputs)
         return None if inputs is None else await inputs.uptime(store, event)
+
+    async def input_parting(self, store: str, event: Event, fields: Sequence[FieldPath]) -> Parting | None:
+        inputs = self._context.parts.get(Inputs)
+        return None if inputs is None else await inputs.parting(store, event, fields)
 
     def _is_own(self, node_id: str) -> bool:
         return self._proxy is None or node_id == self._cluster.view()["node_id"]

@@ -30,7 +30,8 @@ from shoal.features.alarms.rules import (
 )
 from shoal.features.alarms.state import AlarmState
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
-from shoal.sensors.inputs import Uptime
+from shoal.model.series.series import FieldPath
+from shoal.sensors.inputs import Parting, Uptime
 from shoal.sensors.namesakes import Namesakes, namesakes_of
 from shoal.sensors.shown import heading
 from shoal.store.leader_work import Outages
@@ -74,6 +75,9 @@ class Members(Protocol):
 
     async def input_uptime(self, store: str, event: Event) -> Uptime | None:
         """Return the uptime of the leader's input that stores such events, if there is one."""
+
+    async def input_parting(self, store: str, event: Event, fields: Sequence[FieldPath]) -> Parting | None:
+        """Say how that input could part the event's stream by these fields of its data."""
 
 
 class Sources(NamedTuple):

@@ -10,10 +10,11 @@ from typing import Final, NamedTuple
 
 from shoal.errors import StreamNotFound, StreamTombstoned
 from shoal.features.alarms.evaluation import short
-from shoal.features.alarms.probes import Sources, uptime_behind
+from shoal.features.alarms.probes import Sources, last_event
 from shoal.features.alarms.rules import ValueCondition
 from shoal.features.alarms.sensor_names import ID, Names, names_in, take_turns
 from shoal.model.series.series import FieldPath, field_name, field_path, value_at
+from shoal.sensors.inputs import Parting
 from shoal.sensors.shown import ShownStream
 from shoal.types import decode_payload
 
@@ -29,7 +30,7 @@ class _Shared(NamedTuple):
 
     fields: tuple[FieldPath, ...]
     names: tuple[str, ...]
-    input: str | None
+    input: Parting | None
 
 
 @dataclass(slots=True)
@@ -108,13 +109,19 @@ async def _search(stream_id: str, condition: ValueCondition, sources: Sources) -
     stands_for = searched // 4 if searched >= _SEARCHED_EVENTS else 0
     if not turns:
         return None, stands_for
-    uptime = await uptime_behind(sources.store, sources.members, stream_id)
+    fields = _parting([*turns], readings)
+    last = await last_event(sources.store, stream_id)
+    # An input recognises its events by the topic in their metadata.
+    source = (
+        await sources.members.input_parting(sources.store.name, last, fields)
+        if last and last.metadata_raw
+        else None
+    )
     ids = columns.get((ID,), [])
     # Events that each have an id of their own are records, such as orders, unless they come through an input.
-    if uptime is None and ids and len({*ids}) == len(ids):
+    if source is None and ids and len({*ids}) == len(ids):
         return None, stands_for
-    fields = _parting([*turns], readings)
-    return _Shared(fields, (*turns[fields[0]][:_SHOWN_NAMES],), uptime and uptime.route[-1]), stands_for
+    return _Shared(fields, (*turns[fields[0]][:_SHOWN_NAMES],), source), stands_for
 
 
 async def _read_page(
@@ -161,8 +168,12 @@ def _warning(shared: Mapping[str, _Shared], field: str) -> str:
     stream_id = min(shared, key=lambda each: (shared[each].input is None, each))
     paths, names, source = shared[stream_id]
     more = f" and {len(shared) - 1:,} more" if len(shared) > 1 else ""
-    template = "/".join(("{name}/{topic}", *(f"{{data.{field_name(path)}}}" for path in paths)))
-    how = f"by setting {short(source)} with" if source else "as an input does with"
+    if source and source.template:
+        how = f"by setting {short(source.input)} again, with"
+        template = source.template
+    else:
+        how = "as an input for just their topic does with"
+        template = "/".join(("{name}/{topic}", *(f"{{data.{field_name(path)}}}" for path in paths)))
     # The event of an item has the item's fields at its top.
     to_item = max((at + 1 for path in paths for at, step in enumerate(path) if step == "*"), default=0)
     new_field = field_name((*field_path(field, "field")[to_item:],))

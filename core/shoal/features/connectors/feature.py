@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from shoal.base.findings import Finding
 from shoal.features.connectors.influx.api import InfluxApi
 from shoal.features.connectors.influx.openapi import PATHS
@@ -11,7 +13,8 @@ from shoal.features.connectors.store_connectors import ConnectorRunner, StoreCon
 from shoal.http.feature import Feature, Host
 from shoal.http.protocol.auth import Access
 from shoal.http.protocol.context import Context
-from shoal.sensors.inputs import Inputs, Uptime
+from shoal.model.series.series import FieldPath
+from shoal.sensors.inputs import Inputs, Parting, Uptime
 from shoal.types import Event
 
 
@@ -36,10 +39,13 @@ class Connectors(Feature):
         async def uptime(store: str, event: Event) -> Uptime | None:
             return await (await runner.of(store)).uptime(event)
 
+        async def parting(store: str, event: Event, fields: Sequence[FieldPath]) -> Parting | None:
+            return await (await runner.of(store)).parting(event, fields)
+
         # `parts` lets other code find an object by its type. Alarms may not import this feature, so they ask `Inputs`
         # how long an event's input has been connected, to tell a silent sensor from a lost connection.
         self.context.parts.add(runner)
-        self.context.parts.add(Inputs(uptime))
+        self.context.parts.add(Inputs(uptime, parting))
         # Inputs store their gathered messages before the leadership moves, so that the next leader need not get them
         # again.
         self.context.before_transfer.append(runner.store_waiting)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import traceback
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from itertools import count
 from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
@@ -31,10 +31,10 @@ from shoal.features.connectors.definitions import (
 )
 from shoal.features.connectors.outputs.changes import carry_over
 from shoal.features.connectors.views import Counts, Input, Output, Status, of_connector
-from shoal.model.series.series import value_at
+from shoal.model.series.series import FieldPath, value_at
 from shoal.outbound.attempt import reason_for
 from shoal.outbound.urls import hide_secrets, lacks_secrets
-from shoal.sensors.inputs import Uptime
+from shoal.sensors.inputs import Parting, Uptime
 from shoal.types import Event
 
 if TYPE_CHECKING:
@@ -80,6 +80,9 @@ class Gathering(Protocol):
 
     def stores(self, event: Event) -> bool:
         """Whether the event has a topic that this input stores in the event's stream."""
+
+    def template_with(self, event: Event, fields: Sequence[FieldPath]) -> str | None:
+        """Return the stream template that would part the stream of an event that this input `stores`."""
 
     async def store_waiting(self) -> None:
         """Store the waiting messages now. Returns after a few seconds at the latest."""
@@ -141,6 +144,10 @@ class RunningConnector:
         own = self.activity.uptime(event.epoch_us)
         topic = str(value_at(event.metadata, ("topic",)))
         return created.bridges.uptime(topic, own) if (created := self._input) else own
+
+    def parting(self, event: Event, fields: Sequence[FieldPath]) -> Parting:
+        """Say how to part the stream of an event that this input `stores`, by these fields of its data."""
+        return Parting(self.activity.label, self._input.template_with(event, fields) if self._input else None)
 
     async def test(self) -> str | None:
         """Try to connect to the remote system. Return the reason for a failure, or None on success."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -33,8 +33,9 @@ from shoal.features.connectors.definitions import (
 from shoal.features.connectors.views import Input, Output
 from shoal.model.encoding.names import CONNECTOR_COLLECTION
 from shoal.model.machine.feature_levels import CONNECTORS
+from shoal.model.series.series import FieldPath
 from shoal.outbound.urls import hide_secrets
-from shoal.sensors.inputs import Uptime
+from shoal.sensors.inputs import Parting, Uptime
 from shoal.store.documents import CollectionWriter, Item, PrivateCollection
 from shoal.store.leader_work import LeaderNode, LeaderRunner
 from shoal.store.local import LocalStore
@@ -101,9 +102,18 @@ class StoreConnectors:
 
     async def uptime(self, event: Event) -> Uptime | None:
         """Return the uptime of the input that stores such events, if there is one."""
+        running = await self._input_of(event)
+        return running.uptime(event) if running else None
+
+    async def parting(self, event: Event, fields: Sequence[FieldPath]) -> Parting | None:
+        """Say how the input that stores such events, if there is one, could part their stream by these fields."""
+        running = await self._input_of(event)
+        return running.parting(event, fields) if running else None
+
+    async def _input_of(self, event: Event) -> RunningConnector | None:
         for stored, running in [*self._connectors.values()]:
             if stored.kind == "input" and await running.stores(event):
-                return running.uptime(event)
+                return running
         return None
 
     async def views(self, kind: Kind) -> list[Input | Output]:

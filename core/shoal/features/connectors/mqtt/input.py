@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from typing import Final
@@ -49,7 +49,7 @@ from shoal.features.connectors.mqtt.receiver import HINT, Receiver, subscribe
 from shoal.features.connectors.mqtt.recorder import Recorder, SavedSession
 from shoal.features.connectors.mqtt.topics import combined, without_covered
 from shoal.features.connectors.views import Counts, Refusal
-from shoal.model.series.series import value_at
+from shoal.model.series.series import FieldPath, value_at
 from shoal.outbound.attempt import ExchangeFailed, reason_for
 from shoal.outbound.mqtt import ConnectionEnded, Session
 from shoal.types import Event
@@ -130,6 +130,10 @@ class MqttInput:
             return False
         is_wanted = mapping.discovers or mapping.is_own_topic(topic)
         return is_wanted and mapping.may_store(topic, event.data, event.stream_id)
+
+    def template_with(self, event: Event, fields: Sequence[FieldPath]) -> str | None:
+        """Return the stream template that would part the stream of an event that this input `stores`."""
+        return self._mapping.template_with(str(value_at(event.metadata, ("topic",))), event.stream_id, fields)
 
     def disconnected(self) -> dict[str, list[str]]:
         """Map the input if it fails, or else each offline bridge, to the patterns of the streams behind it."""

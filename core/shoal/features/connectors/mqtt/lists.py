@@ -143,5 +143,22 @@ def _replaced(data: Any, path: FieldPath, new: Any) -> Any:
     return {key: value for key, value in changed.items() if value is not _NOTHING} or _NOTHING
 
 
+def path_in_message(path: FieldPath, lists: Lists) -> FieldPath:
+    """Return the path by which a template names a field of an event's data."""
+    if not lists or path[0] != ENVELOPE:
+        return (*_to_items(lists), *path)
+    # The envelope has the enclosing item in the place of each outer list.
+    rest = path[1:]
+    depth = 0
+    while depth < len(lists) - 1 and rest[: len(lists[depth])] == lists[depth]:
+        rest = rest[len(lists[depth]) :]
+        depth += 1
+    return (*_to_items(lists[:depth]), *rest)
+
+
+def _to_items(lists: Lists) -> FieldPath:
+    return tuple(step for path in lists for step in (*path, EACH_ITEM))
+
+
 def _named(lists: Lists) -> str:
-    return ".".join(step for path in lists for step in (*path, EACH_ITEM))
+    return ".".join(_to_items(lists))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from hashlib import blake2b
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest
 from shoal.features.connectors.definitions import InputDefinition
-from shoal.features.connectors.mqtt.lists import Levels, field_of, items_of, lists_of
+from shoal.features.connectors.mqtt.lists import Levels, field_of, items_of, lists_of, path_in_message
 from shoal.features.connectors.mqtt.packets import Message
 from shoal.features.connectors.mqtt.payloads import data_of, fallback_of, time_of
 from shoal.features.connectors.mqtt.templates import Template
@@ -23,6 +23,7 @@ from shoal.features.connectors.mqtt.topics import check_filter, pattern_of
 from shoal.model.encoding.names import check_event_type, check_writable_stream_id
 from shoal.model.machine.commands import TimedEvent
 from shoal.model.machine.sizes import proposed_bytes
+from shoal.model.series.series import FieldPath, field_name
 from shoal.outbound.marked_ids import marked_id
 from shoal.store.common.zones import parse_zone
 from shoal.types import Limits
@@ -248,6 +249,16 @@ class Mapping:
             if compile_wildcard(self._stream.fill(topic))(stream_id):
                 return True
         return self.stream_of(topic) == stream_id
+
+    def template_with(self, topic: str, stream_id: str, fields: Sequence[FieldPath]) -> str | None:
+        """Return the stream template, extended so that it parts a stream by these fields of its events.
+
+        Returns None if the stream has only what the template could not place, so that no extension would part it.
+        """
+        if self._stream.fields and stream_id == self.stream_of(topic):
+            return None
+        placeholders = (f"{{data.{field_name(path_in_message(each, self.lists))}}}" for each in fields)
+        return "/".join((self._stream.text, *placeholders))
 
     def patterns_of(self, topic_filter: str) -> set[str]:
         """Return patterns that match the streams of a topic filter."""

@@ -33,7 +33,7 @@ class Template:
                 check_template(text, _OF_TOPIC)
         except ValueError as error:
             raise InvalidRequest(str(error), pointer=pointer) from None
-        self._text = text
+        self.text = text
         self._input_name = input_name
         self.fields = {
             f"data.{path}": field_of(path, pointer, split=split) for path in FIELD_PLACEHOLDER.findall(text)
@@ -63,8 +63,6 @@ class Template:
         known = dict(zip(_OF_TOPIC, [self._input_name, topic, *topic.split("/")], strict=False))
         known.update(values or dict.fromkeys(self.fields, "*"))
         try:
-            return PLACEHOLDER.sub(lambda found: known[found[1]], self._text)
+            return PLACEHOLDER.sub(lambda found: known[found[1]], self.text)
         except KeyError as error:
-            raise InvalidRequest(
-                f"the topic has no level {error.args[0]}, which {self._text} needs"
-            ) from None
+            raise InvalidRequest(f"the topic has no level {error.args[0]}, which {self.text} needs") from None
