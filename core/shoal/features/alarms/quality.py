@@ -44,6 +44,8 @@ def bad_flag(data: Any, path: FieldPath) -> str | None:
         key = parents.pop() if parents and parents[-1] in {"value", "Value"} else last
         beside = value_at(data, (*parents,)) if parents else data
         if isinstance(beside, dict) and key in beside:
+            if beside.keys().isdisjoint(_FLAGS):
+                return None
             flags = (name for name in _FLAGS.keys() & beside.keys() if name != key)
             return min((name for name in flags if _marks(name, beside, parents)), default=None)
     return None

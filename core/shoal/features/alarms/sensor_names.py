@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
 from itertools import groupby, islice
 from typing import Any, Final
@@ -23,34 +23,39 @@ _ABOUT_SENSOR: Final = re.compile(
     r"tags?|node|device|sensor|source|header|labels|meta(?:data)?", re.IGNORECASE
 )
 """The objects in which an `id` or a `name` is the sensor's. In any other, such as `customer`, it is not."""
+_NESTED: Final = (dict, list)
 _LONGEST_TURN: Final = 8
 """A `name` that usually lasts for more readings is that of a job or a recipe."""
 
 
 def names_in(data: Any, watched: FieldPath) -> Names:
     """Return the fields that may name the sensor of the field `watched`: those outside lists, or in its own item."""
-    return dict(islice(_names(data, (), watched), LEAVES))
+    names: Names = {}
+    _collect(names, data, (), watched)
+    return names
 
 
-def _names(data: Any, steps: FieldPath, rest: FieldPath | None) -> Iterator[tuple[FieldPath, str]]:
+def _collect(names: Names, data: Any, steps: FieldPath, rest: FieldPath | None) -> None:
     """`rest` leads from `data` to the watched field, or is None if `data` lies elsewhere."""
-    if isinstance(data, list):
-        if rest and is_index(rest[0]) and int(rest[0]) < len(data):
-            yield from _names(data[int(rest[0])], (*steps, "*"), rest[1:])
-    elif isinstance(data, dict):
-        for key, value in islice(data.items(), LEAVES):
-            leads_there = rest is not None and rest[:1] == (key,)
-            if isinstance(value, dict | list):
-                yield from _names(value, (*steps, str(key)), rest[1:] if rest and leads_there else None)
-            elif (
-                type(value) in {str, int}
-                and not leads_there
-                and _is_name(steps[-1] if steps else "", str(key), is_beside=rest is not None)
-            ):
-                yield (*steps, str(key)), str(value)[:TEXT_CHARACTERS]
+    onward = rest[0] if rest else None
+    if type(data) is list and rest and is_index(rest[0]) and int(rest[0]) < len(data):
+        _collect(names, data[int(rest[0])], (*steps, "*"), rest[1:])
+    elif type(data) is dict and len(names) < LEAVES:
+        for key, value in data.items():
+            if type(value) in _NESTED:
+                _collect(names, value, (*steps, str(key)), rest[1:] if rest and key == onward else None)
+        # An alarm sees every reading, and a sender's keys rarely change, so they are judged together.
+        keys = (*islice(data, LEAVES),)
+        for key in _name_keys(steps[-1] if steps else "", keys, is_beside=rest is not None):
+            if key != onward and type(data[key]) in {str, int}:
+                names[(*steps, key)] = str(data[key])[:TEXT_CHARACTERS]
 
 
-@lru_cache(maxsize=2_048)
+@lru_cache(maxsize=128)
+def _name_keys(parent: str, keys: tuple[object, ...], *, is_beside: bool) -> list[str]:
+    return [key for key in keys if isinstance(key, str) and _is_name(parent, key, is_beside=is_beside)]
+
+
 def _is_name(parent: str, key: str, *, is_beside: bool) -> bool:
     if key.lower() in {ID, "name"}:
         return is_beside or _ABOUT_SENSOR.fullmatch(parent) is not None
