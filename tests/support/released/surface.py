@@ -41,7 +41,9 @@ MODULES = (
 )
 """The modules that are public as a whole."""
 NAMES = {
-    "shoal.alarms.rules": "AlarmRule AwayCondition DiskCondition LagCondition SilentCondition ValueCondition",
+    "shoal.alarms.rules": (
+        "AlarmRule AwayCondition DiskCondition LagCondition SilentCondition UnchangedCondition ValueCondition"
+    ),
     "shoal.alarms.state": "PastIncident",
     "shoal.alarms.views": "Alarm AlarmList AlarmTest Firing More TargetResult",
     "shoal.config": "Config DiscoveryConfig HttpConfig NatsConfig StorageConfig",

@@ -41,14 +41,14 @@ def _collect(names: Names, data: Any, steps: FieldPath, rest: FieldPath | None) 
     if type(data) is list and rest and is_index(rest[0]) and int(rest[0]) < len(data):
         _collect(names, data[int(rest[0])], (*steps, "*"), rest[1:])
     elif type(data) is dict and len(names) < LEAVES:
-        for key, value in data.items():
-            if type(value) in _NESTED:
-                _collect(names, value, (*steps, str(key)), rest[1:] if rest and key == onward else None)
         # An alarm sees every reading, and a sender's keys rarely change, so they are judged together.
         keys = (*islice(data, LEAVES),)
         for key in _name_keys(steps[-1] if steps else "", keys, is_beside=rest is not None):
             if key != onward and type(data[key]) in {str, int}:
                 names[(*steps, key)] = str(data[key])[:TEXT_CHARACTERS]
+        for key, value in data.items():
+            if type(value) in _NESTED:
+                _collect(names, value, (*steps, str(key)), rest[1:] if rest and key == onward else None)
 
 
 @lru_cache(maxsize=128)
