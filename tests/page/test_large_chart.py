@@ -50,6 +50,7 @@ def test_a_pattern_draws_a_line_for_each_stream_and_downloads_what_is_shown(page
 def test_dragging_zooms_and_the_address_keeps_the_range(page, visit, farm) -> None:
     visit(chart(stream="tank", field="litres", range="Week"))
     expect(page.locator(".values")).to_contain_text("silent")
+    week_ago = page.get_by_label("From").input_value()
     box = page.get_by_role("img", name="litres").bounding_box()
     page.mouse.move(box["x"] + box["width"] * 4 / 7, box["y"] + 50)
     page.mouse.down()
@@ -58,6 +59,7 @@ def test_dragging_zooms_and_the_address_keeps_the_range(page, visit, farm) -> No
     expect(page).to_have_url(re.compile("until="))
     since, until = (datetime.fromisoformat(address(page)[name]) for name in ("from", "until"))
     assert abs(until - since - timedelta(days=1)) < timedelta(hours=1)
+    expect(page.get_by_label("From")).not_to_have_value(week_ago)  # the form is replaced after the address
     fill(page, {"From": "2020-01-02T05:30", "To": "2020-01-01T05:30"})
     press(page, "Show")
     expect(page.get_by_role("alert")).to_have_text("From must be earlier than To.")
