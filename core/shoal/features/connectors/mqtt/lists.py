@@ -88,16 +88,27 @@ def items_of(data: bytes, lists: Lists, limits: Limits) -> Iterator[Item]:
     An item that lacks its inner list is yielded itself. Raises InvalidRequest if the message cannot be split.
     """
     message = _decode(data)
-    if type(value_at(message, lists[0])) is dict:
-        raise InvalidRequest(
-            f"{'.'.join(lists[0])} is an object, and {EACH_ITEM} stands for the items of a list"
-        )
+    _check_list(message, lists[0])
     for count, item in enumerate(_items((message,), lists, limits)):
         if count == MAX_ITEMS:
             raise InvalidRequest(
                 f"it has more than {MAX_ITEMS:,} items: let the sender put fewer into a message"
             )
         yield item
+
+
+def _check_list(message: dict[str, Any], path: FieldPath) -> None:
+    """Raise InvalidRequest if `path` seems mistaken. A message without any list, such as a heartbeat, is in order."""
+    found = value_at(message, path)
+    if type(found) is dict:
+        raise InvalidRequest(f"{'.'.join(path)} is an object, and {EACH_ITEM} stands for the items of a list")
+    if found is None:
+        for key, value in message.items():
+            if key != path[0] and type(value) is list and value and type(value[0]) is dict:
+                raise InvalidRequest(
+                    f"it has no list {'.'.join(path)}, but a list {key[:64]}: correct the input's paths, or give "
+                    f"this topic an input without {EACH_ITEM}"
+                )
 
 
 def _items(levels: Levels, lists: Lists, limits: Limits) -> Iterator[Item]:
