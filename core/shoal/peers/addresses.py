@@ -58,8 +58,8 @@ def reachable_addresses(host: str, port: int) -> tuple[str, ...]:
         return (join_address(host, port),)
     texts = [*interface_addresses(), *(ipv6_addresses() if ":" in host else ())]
     found = [ip for ip in map(ipaddress.ip_address, texts) if ip.version == _IPV4 or not ip.is_link_local]
-    lan = [ip for ip in found if not ip.is_loopback and not ip.is_link_local]
-    chosen = lan or [ip for ip in found if not ip.is_loopback] or found
+    # A link-local address comes last. It may be the only way to a board whose lease has expired.
+    chosen = sorted((ip for ip in found if not ip.is_loopback), key=lambda ip: ip.is_link_local) or found
     return tuple(join_address(str(ip), port) for ip in chosen[:ADDRESSES_MAX])
 
 

@@ -1,15 +1,9 @@
-"""Tests for a board's network script, with BusyBox's DHCP client in a private network namespace.
-
-The tests run this module as a script inside that namespace.
-"""
+"""Tests for a board's network script, with BusyBox's DHCP client in a private network namespace."""
 
 from __future__ import annotations
 
-import os
 import selectors
-import shutil
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -22,39 +16,14 @@ from shoal_device.init.network import network_services
 from shoal_device.init.processes import Processes
 from shoal_device.logs import log_tail
 from shoal_device.paths import BoardPaths
-from shoal_host.image.sources import SOURCES
-from tests.support import ROOT
+from tests.support.processes.board_lan import SCRIPT, run_isolated, sh
 from tests.support.waiting import eventually_sync
-
-APPLETS = (
-    "arping",
-    "awk",
-    "cat",
-    "cut",
-    "grep",
-    "hostname",
-    "ip",
-    "md5sum",
-    "mkdir",
-    "mv",
-    "udhcpc",
-    "udhcpd",
-)
-ISOLATED = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
 
 
 @pytest.mark.root
 @pytest.mark.slow
 def test_a_board_follows_its_cable(tmp_path: Path) -> None:
-    if not all(map(shutil.which, ("busybox", "ip", "unshare"))):
-        pytest.skip("install busybox, iproute2 and util-linux")
-    if subprocess.run((*ISOLATED, "true"), check=False).returncode:
-        pytest.skip("a network namespace needs root")
-    subprocess.run((*ISOLATED, sys.executable, "-m", __name__, tmp_path), cwd=ROOT, check=True)
-
-
-def sh(command: str) -> str:
-    return subprocess.run(("/bin/sh", "-ec", command), stdout=subprocess.PIPE, text=True, check=True).stdout
+    run_isolated(follow_the_cable, tmp_path)
 
 
 class Network:
@@ -65,12 +34,7 @@ class Network:
         self.paths.run.mkdir(parents=True)
         self.processes = Processes(self.paths, selector := selectors.DefaultSelector())
         self.selector = selector
-        (root / "bin").mkdir()
-        for name in APPLETS:
-            (root / "bin" / name).symlink_to(shutil.which("busybox"))
-        (root / "bin/iw").write_text(f'#!/bin/sh\necho "$@" >{root}/iw-arguments\n')
-        (root / "bin/iw").chmod(0o755)
-        sh("mount -t sysfs sysfs /sys; mount -t tmpfs tmpfs /run; mkdir /run/shoal; ip netns add routers")
+        sh("ip netns add routers")
         for name in ("eth0", "wlan0"):
             sh(f"ip link add {name} type veth peer name to-{name} netns routers")
             (root / f"sys/class/net/{name}/device").mkdir(parents=True)
@@ -98,7 +62,7 @@ class Network:
     def supervise_until(self, condition: Callable[[], object]) -> None:
         """Supervise the network script as init does, until `condition` holds."""
         settings = Provisioning("a", wifi=Wifi("barn", "DE", None))
-        command = (str(SOURCES / "overlay/usr/lib/shoal/network"), "start")
+        command = (str(SCRIPT), "start")
 
         def supervise() -> object:
             wanted = {
@@ -118,7 +82,8 @@ def resolver() -> list[str]:
     return sh("touch /run/shoal/resolv.conf; cat /run/shoal/resolv.conf").splitlines()
 
 
-def follow_the_cable(network: Network) -> None:
+def follow_the_cable(folder: Path) -> None:
+    network = Network(folder)
     router = network.plug("eth0", "192.0.2", (50, 50), "domain barn.example")
     network.supervise_until(lambda: "search barn.example" in resolver())
     network.plug("wlan0", "198.51.100", (50, 50), "search a.example b.example")
@@ -139,8 +104,3 @@ def follow_the_cable(network: Network) -> None:
     network.supervise_until(lambda: "other.example" in resolver()[-1])
     assert " 203.0.113.50/24 " in sh("ip address show eth0")
     assert "192.0.2." not in sh("ip address; ip route; cat /run/shoal/resolv.conf")
-
-
-if __name__ == "__main__":
-    assert os.getpid() == 1, "this scenario changes mounts and interfaces, so it needs its own namespaces"
-    follow_the_cable(Network(Path(sys.argv[1])))
