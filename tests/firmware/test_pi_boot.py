@@ -40,6 +40,35 @@ FOUND_ON_THE_BUS = {
     "usb424,ec00": b"alias=usb:v0424pEC00",
     "brcm,bcm4329-fmac": b"alias=sdio:c*v02D0dA9A6",
 }
+# The vendor, the product, and the interface's class, subclass and protocol.
+USB_DEVICES = {
+    "Realtek RTL8150": "0BDA 8150 FF 00 FF",
+    "Realtek RTL8152": "0BDA 8152 FF FF 00",
+    "Realtek RTL8153": "0BDA 8153 FF FF 00",
+    "Realtek RTL8156": "0BDA 8156 FF FF 00",
+    "ASIX AX88178": "0B95 1780 FF FF 00",
+    "ASIX AX88179": "0B95 1790 FF FF 00",
+    "ASIX AX88772B": "0B95 772B FF FF 00",
+    "Aquantia AQC111": "2ECA C101 FF FF 00",
+    "CoreChips SR9700": "0FE6 9700 00 00 00",
+    "Davicom DM9601": "0A46 9601 00 00 00",
+    "Microchip LAN7500": "0424 7500 FF 00 FF",
+    "Microchip LAN7800": "0424 7800 FF 00 FF",
+    "Microchip LAN9514": "0424 EC00 FF 00 FF",
+    "MosChip MCS7830": "9710 7830 FF 00 FF",
+    "WCH CH9200": "1A86 E092 FF 00 00",
+    "Android with RNDIS": "04E8 6863 E0 01 03",
+    "Android with RNDIS, as a miscellaneous device": "18D1 4EE3 EF 04 01",
+    "Android with NCM": "18D1 4EEB 02 0D 00",
+    "mobile router with ECM": "12D1 14DC 02 06 00",
+    "mobile router with EEM": "1D6B 0102 02 0C 07",
+    "serial port with ACM": "2341 0043 02 02 01",
+    "CH340": "1A86 7523 FF 01 02",
+    "CP2102": "10C4 EA60 FF 00 00",
+    "FT232": "0403 6001 FF FF FF",
+    "PL2303": "067B 2303 FF 00 00",
+}
+TRANSCEIVERS = {"in AX88772B": 0x003B1881, "in LAN9514": 0x0007C0C3, "in LAN7800": 0x0007C132}
 
 Bases = Callable[[str], Path]
 
@@ -90,6 +119,22 @@ def test_each_enabled_node_has_its_driver_in_the_image(base: Bases, board, inter
             added if interfaces else set()
         )
     assert any(b"alias=w1-family-0x28" in each for each in code)  # the DS18B20
+
+
+@pytest.mark.parametrize("board", BOARDS)
+def test_every_board_finds_the_driver_of_each_usb_device_that_the_manual_names(base: Bases, board):
+    root = base(board) / "root"
+    (modules,) = (root / "lib/modules").iterdir()
+
+    def has_driver(alias: str) -> bool:
+        options = ("--dirname", root, "--set-version", modules.name, "--config", os.devnull)
+        return subprocess.run(("modprobe", *options, "--resolve-alias", alias), check=False).returncode == 0
+
+    form = "usb:v{}p{}d0100dc00dsc00dp00ic{}isc{}ip{}in00"
+    aliases = {name: form.format(*ids.split()) for name, ids in USB_DEVICES.items()}
+    aliases |= {name: f"mdio:{number:032b}" for name, number in TRANSCEIVERS.items()}
+    assert [name for name, alias in aliases.items() if not has_driver(alias)] == []
+    assert not has_driver(form.format("046D", "0825", "0E", "01", "00"))  # a camera
 
 
 @pytest.mark.parametrize("board", PIS)

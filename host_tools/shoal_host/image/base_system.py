@@ -121,7 +121,7 @@ def _root(board: BoardModel, tree: Path, root: Path) -> list[Path]:
         "lib/modules/*/modules.order",
         "lib/modules/*/modules.builtin*",
     )
-    modules = module_files(tree, (*recipe().modules, *board.modules))
+    modules = module_files(tree, (*recipe().modules, *recipe().usb_modules, *board.modules))
     copy_files(tree, [*matching(tree, patterns), *modules], recipe().leave_out, root)
     used = [tree / path.relative_to(root) for path in root.rglob("*") if not path.is_dir()]
     # The installation scripts of the Debian packages are never run, so the steps below do their work.

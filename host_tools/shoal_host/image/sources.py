@@ -37,6 +37,7 @@ class Recipe(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     files: tuple[str, ...]
     leave_out: tuple[str, ...]
     modules: tuple[str, ...]
+    usb_modules: tuple[str, ...]
     boards: dict[str, BoardModel]
 
 
