@@ -80,6 +80,12 @@ def test_all_services_run_and_readings_are_recorded(board: EmulatedBoard, figure
     )
 
 
+def test_the_node_may_open_as_many_files_as_it_wants(board: EmulatedBoard) -> None:
+    log = board.shoal("device", "logs", "store")
+    assert "shoald ready" in log
+    assert "ulimit" not in log
+
+
 def test_the_node_runs_native_code(board: EmulatedBoard) -> None:
     loaded = board.ssh(f"cat /proc/{board.status().services['store'].pid}/maps")
     assert "/uvloop/" in loaded
