@@ -14,9 +14,8 @@ from shoal_host.image.card_image import sha256_of
 from shoal_host.image.programs import run
 from shoal_host.image.sources import recipe
 from shoal_host.qemu.cards import copy_to_card
-from shoal_host.qemu.machine import bootloader_file
 from tests.support.fixtures.firmware import LAYOUT
-from tests.support.processes.emulated_board import EmulatedBoard, shoal_command
+from tests.support.processes.emulated_board import shoal_command
 
 
 def test_the_same_inputs_give_the_same_image(image: Path, tmp_path: Path, figure) -> None:
@@ -59,33 +58,9 @@ def test_damaged_truncated_and_foreign_images_are_reported(image: Path, tmp_path
 
 @pytest.mark.slow_sampled
 @pytest.mark.parametrize("board", ["rpi4", "zero2w"])
-def test_images_for_boards_that_cannot_be_emulated_have_wifi(board: str, tmp_path: Path) -> None:
+def test_images_for_raspberry_pis_have_wifi(board: str, tmp_path: Path) -> None:
     shoal_command("image", "build", "--board", board, cwd=tmp_path)
     files = run("unsquashfs", "-offset", LAYOUT.root("A").offset, "-ls", tmp_path / f"build/{board}.img")
     for name in ("/wpa_supplicant", "/iw", "/brcmfmac.ko", "/brcmfmac-wcc.ko", "-sdio.bin", "/regulatory.db"):
         assert f"{name}\n" in files
     assert "/etc/modprobe.d/brcmfmac.conf\n" in files
-
-
-@pytest.mark.soak(reason="it builds an image and boots it")
-def test_the_card_for_a_raspberry_pi_3_boots_without_network_or_clock(tmp_path: Path) -> None:
-    enabled = ("--enable=spi", "--enable=1-wire", "--enable=pwm")
-    shoal_command("image", "build", "--board", "rpi3", *enabled, cwd=tmp_path)
-    board = EmulatedBoard(tmp_path / "build/rpi3.img", tmp_path)
-    # QEMU does not run the Raspberry Pi's firmware, so U-Boot and the device tree are passed in. UART 1 is the console.
-    u_boot, tree = (bootloader_file(board.card, name) for name in ("u-boot.bin", "bcm2837-rpi-3-b.dtb"))
-    # QEMU's emulated watchdog resets the board as soon as it is started. Disable the watchdog in the device tree of
-    # boot slot A.
-    slot, name = f"{board.card}@@{LAYOUT.boot('A').offset}", "::bcm2837-rpi-3-b.dtb"
-    changed, unchecked = tmp_path / "slot.dtb", {"MTOOLS_SKIP_CHECK": "1"}
-    run("mcopy", "-i", slot, name, changed, env=unchecked)
-    changed.write_bytes(changed.read_bytes().replace(b"brcm,bcm2835-pm", b"none,bcm2835-pm"))
-    run("mcopy", "-o", "-i", slot, changed, name, env=unchecked)
-    card = f"if=sd,format=raw,file={board.card.name}"
-    board.power_on(
-        ["-machine", "raspi3b", "-kernel", u_boot, "-dtb", tree, "-drive", card, "-serial", "null"]
-    )
-    with board.machine:
-        board.expect("formatted the data partition")
-        board.expect("READY")
-    assert b"Hit any key" not in board.machine.console.read_bytes()

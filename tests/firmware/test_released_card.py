@@ -1,4 +1,4 @@
-"""Tests that a card made by release b6116b1 can be updated over the air to this release and rolled back."""
+"""Tests that a card of an earlier release can be updated over the air to this release, and rolled back."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ shoald.discovery.methods = ["static"]
 
 
 @pytest.fixture
-def board(tmp_path: Path) -> EmulatedBoard:
+def board(commit: str, tmp_path: Path) -> EmulatedBoard:
     """A one-board cluster with HTTPS, whose SD card was built and flashed by an earlier release."""
     try:
-        release = build("b6116b1")
+        release = build(commit)
     except NoHistory as error:
         pytest.skip(str(error))
     # The release was unpacked with zipfile, which drops the execute bit.
@@ -51,7 +51,7 @@ def board(tmp_path: Path) -> EmulatedBoard:
     (tmp_path / "barn.toml").write_text(SETTINGS.format(port=made.ports[4589]))
     flashed = shoal_command("flash", "0.img", made.card, "--provision", "barn.toml", "--yes", "--json", **old)
     os.truncate(made.card, CARD_BYTES)
-    # Set an MQTT password. The old release ignores it, but the current firmware then starts a broker.
+    # Set an MQTT password. The first release ignores it, but the current firmware then starts a broker.
     card, block = CardFile(made.card), LAYOUT.blocks["provisioning"]
     settings = replace(read_record(card, block, Provisioning), mqtt_password="correct horse")
     card.write(block.offset, encode_record(settings, block))
@@ -64,24 +64,25 @@ def board(tmp_path: Path) -> EmulatedBoard:
 
 @pytest.mark.boots
 @pytest.mark.timeout(1800)  # three boots and a full firmware update take 15 minutes on a busy machine
+@pytest.mark.parametrize(("commit", "old"), [("b6116b1", "0, Python 3.11"), ("7fdfafe", "0, Python 3.13")])
 def test_a_released_card_is_updated_and_goes_back_with_its_events_and_keys(
-    board: EmulatedBoard, image: Path, tmp_path: Path, figure
+    board: EmulatedBoard, commit: str, old: str, image: Path, tmp_path: Path, figure
 ) -> None:
     def bootloader() -> bytes:
         partition = LAYOUT.partitions["bootloader"]
         return CardFile(board.card).read(partition.offset, partition.size)
 
     def visit() -> tuple[str, list[str], str]:
-        """Append an event that names the board's Python version.
+        """Append an event that names the versions of the board's firmware and Python.
 
-        Returns three values: that Python version, the Python versions in all events so far, and a text with the board's
-        time zone and key hashes.
+        Returns three values: those versions, the versions in all events so far, and a text with the board's time zone
+        and key hashes.
         """
         python, unchanged = board.ssh("python3 -V; date +%z; sha256sum /data/keys/*").split("\n", 1)
-        python = python.rpartition(".")[0]
+        runs = f"{board.status().release.version}, {python.rpartition('.')[0]}"
         with board.connect() as store:
-            store.streams.append("visits", ANY_VERSION, [NewEvent("visited", {"python": python})])
-            return python, [event.data["python"] for event in store.streams.read("visits")], unchanged
+            store.streams.append("visits", ANY_VERSION, [NewEvent("visited", {"runs": runs})])
+            return runs, [event.data["runs"] for event in store.streams.read("visits")], unchanged
 
     flashed = bootloader()
     board.power_on()
@@ -89,8 +90,8 @@ def test_a_released_card_is_updated_and_goes_back_with_its_events_and_keys(
         shoal_command("image", "bundle", image, "--output", tmp_path / "1.raucb")
         board.expect("READY")
         patiently(lambda: board.status().store_ready)
-        old, _, unchanged = visit()
-        assert old == "Python 3.11"
+        runs, _, unchanged = visit()
+        assert runs == old
         assert unchanged.startswith("+0530")
         assert "/data/keys/key.pem" in unchanged
 
@@ -100,8 +101,8 @@ def test_a_released_card_is_updated_and_goes_back_with_its_events_and_keys(
 
         started_s = time.monotonic()
         board.shoal("ota", "push", tmp_path / "1.raucb")
-        figure(f"update from release b6116b1, until it is confirmed: {time.monotonic() - started_s:.0f} s")
-        new = "Python 3.13"
+        figure(f"update from release {commit}, until it is confirmed: {time.monotonic() - started_s:.0f} s")
+        new = "1, Python 3.13"
         assert visit() == (new, [old, new], unchanged)
         assert all(board.status().services[name].pid for name in ("app", "broker"))
 
