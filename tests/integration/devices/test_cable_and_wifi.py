@@ -16,6 +16,7 @@ from tests.support.processes.board_lan import (
     HOME,
     OTHER,
     Board,
+    Link,
     make_network,
     responds,
     run_isolated,
@@ -93,6 +94,24 @@ def test_the_wifi_takes_over_from_a_usb_adapter_that_is_unplugged(tmp_path):
     run_isolated(adapter_is_unplugged, tmp_path)
 
 
+def adapter_beside_the_cable(folder):
+    make_network(HOME)
+    never_forget_neighbours()
+    board = Board("barn", folder)
+    adapter = Link(board.name, "eth1", HOME, folder)
+    addresses = [board.wifi.start(), adapter.start(), board.cable.start()]
+    for link in (board.cable, adapter):
+        eventually_sync(partial(is_on, link, board, addresses))
+        assert link.renew_lease() == 0
+        assert len(sh(f"ip -n {board.name} route show dev {link.name}").splitlines()) == 2
+        link.pull()
+    eventually_sync(lambda: is_on(board.wifi, board, addresses))
+
+
+def test_the_boards_own_ethernet_comes_before_an_adapter_and_both_before_the_wifi(tmp_path):
+    run_isolated(adapter_beside_the_cable, tmp_path)
+
+
 def idle_wifi_renews(folder):
     make_network(HOME)
     board = Board("barn", folder)
@@ -100,7 +119,7 @@ def idle_wifi_renews(folder):
     for _ in range(2):
         outlast_announcements()
         eventually_sync(lambda: is_on(board.cable, board, addresses))
-        board.wifi.renew_lease()
+        assert board.wifi.renew_lease() == 0
 
 
 def test_the_wifi_renews_its_lease_while_the_cable_answers_for_its_address(tmp_path):

@@ -94,12 +94,22 @@ class Link:
     def pull(self) -> None:
         sh(f"ip link set {self.port} down")
 
-    def renew_lease(self) -> None:
-        """Make the DHCP client renew its lease, and fail unless the first request is answered."""
+    def renew_lease(self) -> int:
+        """Make the DHCP client renew its lease, and return how many responses the router has sent to other links."""
+        # The client's log cannot tell: under load, it sometimes misses a prompt response on the right link too.
+        sh(f"""nft -f - <<END
+table bridge {self.port} {{
+    counter sent {{ }}
+    chain from_router {{
+        type filter hook output priority 0
+        oifname != {self.port} ip daddr {self.addresses()[0]} udp dport 68 counter name sent
+    }}
+}}
+END""")
         before = self._log.stat().st_size
         self._script.send_signal(signal.SIGUSR1)
-        logged = eventually_sync(lambda: self._log.read_bytes()[before:], containing(b"obtained"))
-        assert len(logged.splitlines()) == 2, logged
+        eventually_sync(lambda: self._log.read_bytes()[before:], containing(b"obtained"))
+        return self._take_count()
 
     def end_lease(self) -> None:
         """Make the DHCP client drop its lease and ask for another. A real one lasts for two minutes at least."""
@@ -129,6 +139,9 @@ END""")
 
     def mend(self) -> int:
         """Lose no more packets, and return how many TCP packets and ARP replies the board has sent meanwhile."""
+        return self._take_count()
+
+    def _take_count(self) -> int:
         listed = json.loads(sh(f"nft --json list counter bridge {self.port} sent"))
         sh(f"nft delete table bridge {self.port}")
         return listed["nftables"][-1]["counter"]["packets"]
