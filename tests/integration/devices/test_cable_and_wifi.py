@@ -38,7 +38,7 @@ def never_forget_neighbours():
 
 def outlast_announcements():
     """Wait until those of an earlier change cannot stand in for the next ones."""
-    time.sleep(4)
+    time.sleep(4)  # The script announces for three seconds of real time.
 
 
 def is_on(link, board, addresses):
@@ -48,6 +48,17 @@ def is_on(link, board, addresses):
     return inward and all(
         board.link_to(each) == link.name and board.reaches(each) for each in (f"{HOME}.1", BEYOND)
     )
+
+
+def settled_on_its_cable(folder, lease_s=3_600):
+    """Return a board, and the addresses of its Wi-Fi and its cable."""
+    make_network(HOME, lease_s)
+    never_forget_neighbours()
+    board = Board("barn", folder)
+    addresses = [board.wifi.start(), board.cable.start()]
+    eventually_sync(lambda: is_on(board.cable, board, addresses))
+    outlast_announcements()
+    return board, addresses
 
 
 def cable_then_wifi_then_cable(folder, first, static):
@@ -80,12 +91,7 @@ def test_a_bad_wifi_carries_nothing_beside_a_cable_and_a_good_one_takes_over(tmp
 
 
 def adapter_is_unplugged(folder):
-    make_network(HOME)
-    never_forget_neighbours()
-    board = Board("barn", folder)
-    addresses = [board.wifi.start(), board.cable.start()]
-    eventually_sync(lambda: is_on(board.cable, board, addresses))
-    outlast_announcements()
+    board, addresses = settled_on_its_cable(folder)
     sh(f"ip link delete {board.cable.port}")
     eventually_sync(lambda: is_on(board.wifi, board, addresses[:1]))
 
@@ -127,19 +133,14 @@ def test_the_wifi_renews_its_lease_while_the_cable_answers_for_its_address(tmp_p
 
 
 def switch_loses_its_router(folder, lease_s):
-    make_network(HOME, lease_s or 3_600)
-    never_forget_neighbours()
-    board = Board("barn", folder)
-    addresses = [board.cable.start(), board.wifi.start()]
-    eventually_sync(lambda: is_on(board.cable, board, addresses))
-    outlast_announcements()
+    board, addresses = settled_on_its_cable(folder, lease_s or 3_600)
     sh(f"ip link set {board.cable.port} nomaster")
     if not lease_s:
         board.cable.end_lease()
     eventually_sync(lambda: is_on(board.wifi, board, addresses), timeout_s=60 + lease_s)
-    assert board.wifi.addresses() == addresses[1:]
+    assert board.wifi.addresses() == addresses[:1]
     sh(f"ip link set {board.cable.port} master n{HOME}")
-    eventually_sync(lambda: is_on(board.cable, board, [board.cable.addresses()[0], addresses[1]]))
+    eventually_sync(lambda: is_on(board.cable, board, [board.cable.addresses()[0], addresses[0]]))
 
 
 @pytest.mark.timeout(600)
@@ -157,7 +158,7 @@ def cables_stay_pulled(folder):
         board.cable.pull()
         board.cable.end_lease()
     eventually_sync(with_wifi.cable.addresses, equal_to([]))
-    time.sleep(3)
+    time.sleep(3)  # Nothing shows that the other board's script has decided to keep its address.
     assert without.cable.addresses()
 
 

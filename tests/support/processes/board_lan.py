@@ -27,6 +27,7 @@ SCRIPT = SOURCES / "overlay/usr/lib/shoal/network"
 HOME, OTHER = "192.0.2", "198.51.100"
 BEYOND = "203.0.113.1"
 """An address of the router that a board reaches only by a default route."""
+_COUNT = "counter name sent"
 _ISOLATED = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
 
 
@@ -69,8 +70,12 @@ class Link:
     """An interface of a board. Its other end, `port`, is plugged into the network `net`."""
 
     def __init__(self, board: str, name: str, net: str, folder: Path) -> None:
-        self.board, self.name, self.net, self.port = board, name, net, f"{board}-{name}"
-        self._folder, self._log = folder, folder / f"{self.port}.log"
+        self.board = board
+        self.name = name
+        self.net = net
+        self.port = f"{board}-{name}"
+        self._folder = folder
+        self._log = folder / f"{self.port}.log"
         sh(f"ip link add {self.port} master n{net} type veth peer name {name} netns {board}")
 
     def start(self, static: str = "") -> str:
@@ -97,15 +102,7 @@ class Link:
     def renew_lease(self) -> int:
         """Make the DHCP client renew its lease, and return how many responses the router has sent to other links."""
         # The client's log cannot tell: under load, it sometimes misses a prompt response on the right link too.
-        sh(f"""nft -f - <<END
-table bridge {self.port} {{
-    counter sent {{ }}
-    chain from_router {{
-        type filter hook output priority 0
-        oifname != {self.port} ip daddr {self.addresses()[0]} udp dport 68 counter name sent
-    }}
-}}
-END""")
+        self._filter(output=f"oifname != {self.port} ip daddr {self.addresses()[0]} udp dport 68 {_COUNT}")
         before = self._log.stat().st_size
         self._script.send_signal(signal.SIGUSR1)
         eventually_sync(lambda: self._log.read_bytes()[before:], containing(b"obtained"))
@@ -121,25 +118,23 @@ END""")
 
     def lose_half(self) -> None:
         """Lose every second packet in each direction, and count what the board sends beyond a link's own upkeep."""
-        sh(f"""nft -f - <<END
-table bridge {self.port} {{
-    counter sent {{ }}
-    chain from_board {{
-        type filter hook prerouting priority 0
-        iifname {self.port} meta l4proto tcp counter name sent
-        iifname {self.port} arp operation reply counter name sent
-        iifname {self.port} numgen inc mod 2 0 drop
-    }}
-    chain to_board {{
-        type filter hook postrouting priority 0
-        oifname {self.port} numgen inc mod 2 0 drop
-    }}
-}}
-END""")
+        sent, lose = f"iifname {self.port}", "numgen inc mod 2 0 drop"
+        self._filter(
+            prerouting=f"{sent} meta l4proto tcp {_COUNT}; {sent} arp operation reply {_COUNT}; {sent} {lose}",
+            postrouting=f"oifname {self.port} {lose}",
+        )
 
     def mend(self) -> int:
         """Lose no more packets, and return how many TCP packets and ARP replies the board has sent meanwhile."""
         return self._take_count()
+
+    def _filter(self, **rules: str) -> None:
+        """Apply nftables' rules at each named hook of the bridges, until `_take_count`."""
+        chains = "".join(
+            f"chain {hook} {{ type filter hook {hook} priority 0; {text}; }}; "
+            for hook, text in rules.items()
+        )
+        sh(f"nft 'table bridge {self.port} {{ counter sent {{ }}; {chains}}}'")
 
     def _take_count(self) -> int:
         listed = json.loads(sh(f"nft --json list counter bridge {self.port} sent"))
