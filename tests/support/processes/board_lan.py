@@ -33,10 +33,11 @@ _ISOLATED = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "
 
 def run_isolated(scenario: Callable[..., None], folder: Path, *arguments: object) -> None:
     """Call `scenario(folder, *arguments)` in new namespaces, which end with all their processes."""
-    if not all(map(shutil.which, ("busybox", "dnsmasq", "ip", "nft", "unshare"))):
-        pytest.skip("install busybox, dnsmasq-base, iproute2, nftables and util-linux")
-    if subprocess.run((*_ISOLATED, "true"), check=False).returncode:
+    # Root comes first, because the PATH of other users lacks some of the tools even where they are installed.
+    if not shutil.which("unshare") or subprocess.run((*_ISOLATED, "true"), check=False).returncode:
         pytest.skip("a network namespace needs root")
+    if not all(map(shutil.which, ("busybox", "dnsmasq", "ip", "nft"))):
+        pytest.skip("install busybox, dnsmasq-base, iproute2 and nftables")
     call = json.dumps([scenario.__module__, scenario.__name__, str(folder), arguments])
     subprocess.run((*_ISOLATED, sys.executable, "-m", __name__, call), cwd=ROOT, check=True)
 
