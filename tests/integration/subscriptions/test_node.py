@@ -290,19 +290,20 @@ async def test_deleted_subscriptions_leave_no_state_behind(node, subscriptions):
 
 @pytest.mark.slow
 async def test_thousands_of_subscriptions_leave_no_memory_behind(node, subscriptions):
-    await append(node, 5)
-    await create_and_delete(subscriptions, range(300))
-    gc.collect()
-    tracemalloc.start()
-    before = tracemalloc.take_snapshot()
-    try:
-        await create_and_delete(subscriptions, range(1_000, 3_000))
+    async def held_after(numbers: range) -> int:
+        await create_and_delete(subscriptions, numbers)
         gc.collect()
-        after = tracemalloc.take_snapshot()
+        return tracemalloc.get_traced_memory()[0]
+
+    await append(node, 5)
+    # The first cycles fill bounded buffers. They are traced too, or what replaces them would count as growth.
+    tracemalloc.start()
+    try:
+        before = await held_after(range(300))
+        grown = await held_after(range(1_000, 5_000)) - before
     finally:
         tracemalloc.stop()
-    grown = sum(change.size_diff for change in after.compare_to(before, "filename"))
-    assert grown < 200_000, f"{grown} bytes more after 2,000 cycles"
+    assert grown < 200_000, f"{grown} bytes more after 4,000 cycles"
 
 
 @pytest.mark.slow
