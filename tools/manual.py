@@ -10,7 +10,6 @@ from typing import Any, Final
 
 import click
 
-from shoal import errors
 from shoal.config import CONFIGURATION, Key
 from shoal.http.protocol.problems import STATUS
 from shoal.model.machine.feature_levels import CHANGES
@@ -73,19 +72,13 @@ def metrics() -> str:
 
 
 def problems() -> str:
-    """All error codes with their HTTP status."""
-    kinds = {
-        kind.code: kind
-        for _, kind in inspect.getmembers(errors, inspect.isclass)
-        if "code" in vars(kind) and kind is not errors.ShoalError
-    }
+    """The error codes of each HTTP status."""
 
-    def meaning(code: str) -> str:
-        return (inspect.getdoc(kinds[code]) or "").partition("\n\n")[0].replace("\n", " ")
+    def codes(status: int) -> str:
+        return ", ".join(f"[`{code}`](errors.md#{code})" for code in sorted(STATUS) if STATUS[code] == status)
 
     return _table(
-        "| code | status | means |",
-        (f"| `{code}` | {status} | {meaning(code)} |" for code, status in sorted(STATUS.items())),
+        "| status | codes |", (f"| {each} | {codes(each)} |" for each in sorted({*STATUS.values()}))
     )
 
 

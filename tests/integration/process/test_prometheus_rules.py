@@ -106,7 +106,7 @@ async def test_a_node_exports_every_metric_and_label_of_the_rules(tmp_path):
 
 
 def test_the_rules_name_only_kinds_of_findings_that_exist():
-    manual = (DOCS / "reference/monitoring.md").read_text()
+    manual = (DOCS / "reference/findings.md").read_text()
     for pattern in re.findall(r'kind[!=~]+"([^"]*)"', TEXT):
         for name in re.findall(r"[a-z][a-z-]+", pattern):
             assert re.search(f"`{name}[`-]", manual), name

@@ -33,8 +33,51 @@ def test_a_name_without_a_folder_means_the_guide_before_the_reference():
 
 
 @pytest.mark.parametrize(
+    ("typed", "page"),
+    [
+        ("cluster", "operate/cluster"),
+        ("backups", "reference/backups"),
+        ("salvage", "reference/salvage"),
+        ("monitoring", "operate/monitoring"),
+        ("tokens", "reference/tokens"),
+        ("security", "operate/security"),
+        ("page", "guide/page"),
+        ("testing", "guide/testing"),
+    ],
+)
+def test_a_name_that_several_pages_or_a_finding_share_means_the_page_of_earlier_releases(typed, page):
+    shown = json.loads(run("manual", typed, "--json").stdout)
+    assert (shown["name"], shown["markdown"]) == read_page(page)
+
+
+@pytest.mark.parametrize("typed", ["too-busy", "TooBusy", "shoal.errors.TooBusy", "too_busy", "too busy"])
+def test_an_error_is_explained_by_its_own_section(typed):
+    text = run("manual", typed).stdout
+    assert text.startswith("The error too-busy\n====")
+    assert "retry_after_ms" in text
+    assert "[reference/configuration]" in text
+    assert "disk-full" not in text
+
+
+@pytest.mark.parametrize(
+    ("typed", "first"),
+    [("line-protocol", read_page("reference/line-protocol").title), ("disk-full", "The error disk-full")],
+)
+def test_a_finding_follows_the_page_or_the_error_of_its_name(typed, first):
+    titles = re.findall(r"(.+)\n=+\n", run("manual", typed).stdout)
+    assert titles == [first, f"The finding {typed}"]
+    [finding] = json.loads(run("manual", typed, "--json").stdout)["more"]
+    assert (finding["name"], finding["title"]) == (f"reference/findings#{typed}", titles[1])
+
+
+@pytest.mark.parametrize(
     ("typed", "advice"),
-    [("guide/bakup", "did you mean operate/backup"), ("../README", "lists all"), ("", "lists all")],
+    [
+        ("guide/bakup", "did you mean operate/backup"),
+        ("beginning-remove", "did you mean beginning-removed?"),
+        ("../README", "lists all"),
+        ("", "lists all"),
+    ],
 )
 def test_an_unknown_page_is_refused_with_advice(typed, advice):
     result = run("manual", typed)
