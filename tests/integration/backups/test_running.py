@@ -181,6 +181,14 @@ async def test_an_orderly_stop_makes_a_last_round(tmp_path, disk, has_backups):
     assert await content_of(disk) == expected
 
 
+async def test_a_last_round_without_the_disk_names_that_cause(tmp_path, disk, caplog):
+    async with opened(replace(small(tmp_path / "data"), backup_dir=disk)) as node:
+        await append(node)
+        (disk / MARKER).unlink()
+    [warning] = [line for line in caplog.messages if "last round" in line]
+    assert warning.endswith("its disk is probably not mounted")
+
+
 @pytest.mark.slow
 async def test_a_long_verification_is_no_problem_and_gives_way_to_the_last_round(tmp_path, disk, monkeypatch):
     def verify(self: BackupDirectory, _chain: object) -> None:

@@ -15,6 +15,9 @@ MARKER: Final = "shoal-archive"
 class NotMounted(OSError):
     """The directory has no marker file, so its disk is probably not mounted."""
 
+    def __str__(self) -> str:
+        return f"the directory has no file {MARKER}, so its disk is probably not mounted"
+
 
 def marked_device(path: Path) -> int:
     """Return the id of the device that holds a marked directory. Raises OSError unless it is mounted and writable."""
