@@ -119,6 +119,8 @@ def advice(error: errors.ShoalError) -> str:
         hint = (
             "try again, and restart the node if it stays silent; in a cluster, pass another member with --url"
         )
+    if error.facts.get("reason") == "no-tokens":
+        hint = ""  # No token would help, and the node's message says what does.
     if isinstance(error, errors.NotFound) and "subscription" in error.facts:
         hint = "`shoal subscription list` lists the subscriptions"
     return "; ".join(filter(None, (*notes, hint)))

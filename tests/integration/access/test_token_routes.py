@@ -124,6 +124,13 @@ async def test_only_an_admin_for_all_streams_manages_tokens(tmp_path):
         assert (await revoke(node, admin, agent)).status == 200
 
 
+async def test_a_node_without_tokens_is_not_said_to_need_a_higher_role(tmp_path):
+    async with running_node(tmp_path) as node:
+        refusal = (await shoal_tokens("create", "--role", "admin", "--url", node.url)).stderr
+    assert "create the first on its machine" in refusal
+    assert "higher role" not in refusal
+
+
 async def test_below_level_5_a_token_has_only_the_released_fields(tmp_path, monkeypatch):
     status_at_4 = feature_level.LevelStatus(4, 5, [], [])
     monkeypatch.setattr(feature_level.FeatureLevel, "status", lambda _: status_at_4)

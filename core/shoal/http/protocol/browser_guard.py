@@ -42,7 +42,8 @@ class BrowserGuard:
             if not _is_own(host, self._hosts):
                 raise Forbidden(
                     f"a node without tokens accepts only local host names, and {host[:200]!r} is not one: "
-                    "use localhost or 127.0.0.1, add the name to http.allowed_hosts, or create a token"
+                    "use localhost or 127.0.0.1, add the name to http.allowed_hosts, or create a token",
+                    reason="no-tokens",
                 )
 
     def check(self, request: RequestHead) -> None:
@@ -62,7 +63,8 @@ class BrowserGuard:
         if foreign:
             raise Forbidden(
                 f"the request is from another origin ({(origin or 'unknown')[:200]}), and the node has no "
-                "tokens: add the page's origin to http.allowed_origins to give it full access"
+                "tokens: add the page's origin to http.allowed_origins to give it full access",
+                reason="no-tokens",
             )
 
     def preflight(self, request: web.BaseRequest) -> web.Response | None:

@@ -125,7 +125,8 @@ def _caller(call: Call) -> str:
     if not call.access.token_id:
         raise Forbidden(
             "the node has no tokens yet: create the first on its machine, "
-            "with `shoal tokens create --role admin --data-dir DIRECTORY`"
+            "with `shoal tokens create --role admin --data-dir DIRECTORY`",
+            reason="no-tokens",
         )
     return call.access.token_id
 
