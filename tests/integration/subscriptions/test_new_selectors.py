@@ -137,3 +137,14 @@ async def test_a_limited_token_needs_both_streams_and_gets_nothing_of_the_other(
                 await only_b.subscriptions.wait_for("sub", 3, stream_id="a")
             assert await only_b.subscriptions.parked("sub") == []
             assert positions(await both.subscriptions.parked("sub")) == [1]
+
+
+async def test_the_response_warns_of_a_selector_that_selects_nothing(tmp_path: Path) -> None:
+    async with running_node(tmp_path) as node:
+        made = await node.call("PUT", "/v1/subscriptions/s", {"type": "stream", "selector": "order-*"})
+        assert (made.status, "subscribe by event_pattern" in made.json["warning"]) == (201, True)
+        changed = await node.call("PATCH", "/v1/subscriptions/s", {"selector": "$all"})
+        assert "subscribe by all" in changed.json["warning"]
+        assert (
+            "warning" not in (await node.call("PATCH", "/v1/subscriptions/s", {"selector": "order-1"})).json
+        )

@@ -282,6 +282,12 @@ def stored(subscription: Subscription) -> StoredSubscription:
     )
 
 
+class SavedSubscription(StoredSubscription, frozen=True, kw_only=True, omit_defaults=True):
+    """A subscription that was just created or changed. `warning` says why its selector probably selects nothing."""
+
+    warning: str | None = None
+
+
 class RestartedSubscription(StoredSubscription, frozen=True, kw_only=True, omit_defaults=True):
     """A subscription after a reset.
 

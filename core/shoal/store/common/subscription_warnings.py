@@ -19,8 +19,9 @@ _OF_OTHER_STORES: Final = {
 _log = logging.getLogger("shoal.store")
 
 
-def _selector_mistake(kind: str, selector: object) -> str | None:
+def selector_mistake(stored: Subscription) -> str | None:
     """Explain why a valid selector probably selects nothing, or return None."""
+    kind, selector = stored.type, stored.selector
     names = selector if isinstance(selector, list) else [selector]
     for name in (each for each in names if isinstance(each, str)):
         if kind in {"stream", "event_pattern"} and (instead := _OF_OTHER_STORES.get(name[:4])):
@@ -37,7 +38,7 @@ def _selector_mistake(kind: str, selector: object) -> str | None:
 
 def warn_of_selector(stored: Subscription) -> Subscription:
     """Warn if the subscription probably selects nothing, and return it."""
-    if (mistake := _selector_mistake(stored.type, stored.selector)) is not None:
+    if (mistake := selector_mistake(stored)) is not None:
         _warn_after_write(SubscriptionWarning(f"subscription {stored.name!r}: {mistake}"))
     return stored
 

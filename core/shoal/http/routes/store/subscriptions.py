@@ -39,11 +39,11 @@ from shoal.model.capabilities import ACTIVE_CONSUMER, AS_OF, CREATED, PULL_ID
 from shoal.model.response_json import AllStats, Attended, Checkpoint, Processed, Replayed, Skipped
 from shoal.store.api import SubscriptionCheck
 from shoal.store.common.read_memory import charged_to
+from shoal.store.common.subscription_warnings import selector_mistake
 from shoal.store.subscriptions.subscriptions import LocalSubscriptions
-from shoal.types import Delivered, ParkedPage, SubscriptionStats
+from shoal.types import Delivered, ParkedPage, Subscription, SubscriptionStats
 
 _ONE: Final = "/subscriptions/{name}"
-_STORED: Final = Response("The subscription", bodies.StoredSubscription)
 _SETTLED: Final = Response(
     "The events are acknowledged; this is durable unless `ack_durability` is `lazy`", Checkpoint
 )
@@ -91,8 +91,8 @@ async def all_stats(call: Call, query: ReadQuery) -> web.StreamResponse:
     "append",
     "Create a subscription",
     {
-        201: Response("The subscription was created", bodies.StoredSubscription, headers=("Location",)),
-        200: Response("The subscription already existed with the same definition", bodies.StoredSubscription),
+        201: Response("The subscription was created", bodies.SavedSubscription, headers=("Location",)),
+        200: Response("The subscription already existed with the same definition", bodies.SavedSubscription),
     },
     Body(bodies.SentSubscription),
     problems=(AlreadyExists, BodyTooLarge, NotFound),
@@ -115,10 +115,18 @@ async def create(call: Call, query: NoQuery) -> web.StreamResponse:
             ) from error
         raise
     headers = {"Location": call.request.raw_path.partition("?")[0]} if new else None
-    return call.respond(bodies.stored(made), status=201 if new else 200, headers=headers)
+    return call.respond(_saved(made), status=201 if new else 200, headers=headers)
 
 
-@ROUTES.add("GET", _ONE, "read", "Get a subscription", _STORED)
+def _saved(subscription: Subscription) -> bodies.SavedSubscription:
+    return bodies.SavedSubscription(
+        **asdict(bodies.stored(subscription)), warning=selector_mistake(subscription)
+    )
+
+
+@ROUTES.add(
+    "GET", _ONE, "read", "Get a subscription", Response("The subscription", bodies.StoredSubscription)
+)
 async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
     """One subscription."""
     return call.respond_with_data(bodies.stored(await (await _own(call)).get(call.subscription)))
@@ -129,7 +137,7 @@ async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
     _ONE,
     "append",
     "Change the options or the selector of a subscription",
-    _STORED,
+    Response("The subscription", bodies.SavedSubscription),
     Body(bodies.SentOptions),
     by_leader=True,
 )
@@ -137,7 +145,7 @@ async def change(call: Call, query: NoQuery) -> web.StreamResponse:
     """Change a subscription. Only the leader knows from which checkpoint a new selector applies."""
     sent = await call.decoded(bodies.SentOptions)
     changed = await call.store.subscriptions.change(call.subscription, sent.fields, _check_of(call))
-    return call.respond(bodies.stored(changed))
+    return call.respond(_saved(changed))
 
 
 @ROUTES.add(
