@@ -123,8 +123,14 @@ class WrongExpectedVersion(ShoalError):
     title = "The stream is not at the expected version"
 
     def __init__(self, stream_id: str, expected: int, actual: int) -> None:
+        # Of the constants below NO_STREAM, only STREAM_EXISTS can fail, and its number would tell a reader nothing.
+        conflict = (
+            f"is at version {actual}, expected {expected}"
+            if expected >= -1
+            else "was expected to exist, but does not"
+        )
         super().__init__(
-            f"stream {stream_id!r} is at version {actual}, expected {expected}",
+            f"stream {stream_id!r} {conflict}",
             stream_id=stream_id,
             expected_version=expected,
             actual_version=actual,

@@ -62,6 +62,7 @@ async def test_stream_exists_fits_an_existing_stream_only(store):
     with pytest.raises(WrongExpectedVersion) as caught:
         await store.streams.append("s", STREAM_EXISTS, [EVENT])
     assert (caught.value.expected, caught.value.actual) == (STREAM_EXISTS, -1)
+    assert str(caught.value) == "stream 's' was expected to exist, but does not"
     await store.streams.append("s", NO_STREAM, [EVENT])
     assert await store.streams.append("s", STREAM_EXISTS, [EVENT]) == 1
 
