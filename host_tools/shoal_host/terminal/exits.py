@@ -64,7 +64,7 @@ _ADVICE: Final[tuple[tuple[type[errors.ShoalError], str], ...]] = (
     (errors.TooBusy, "try again in a moment"),
     (errors.DiskFull, "free some space on the node's disk; reading still works"),
     (errors.Unauthorized, "give a token with --token-file or SHOAL_TOKEN"),
-    (errors.Forbidden, "use a token with a higher role, or one for this stream"),
+    (errors.Forbidden, "use a token that allows this, which an admin creates with `shoal tokens create`"),
     (errors.StreamNotFound, "`shoal streams` lists the streams"),
     (
         errors.WrongExpectedVersion,

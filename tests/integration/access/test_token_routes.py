@@ -124,11 +124,11 @@ async def test_only_an_admin_for_all_streams_manages_tokens(tmp_path):
         assert (await revoke(node, admin, agent)).status == 200
 
 
-async def test_a_node_without_tokens_is_not_said_to_need_a_higher_role(tmp_path):
+async def test_a_node_without_tokens_is_not_said_to_need_another_token(tmp_path):
     async with running_node(tmp_path) as node:
         refusal = (await shoal_tokens("create", "--role", "admin", "--url", node.url)).stderr
     assert "create the first on its machine" in refusal
-    assert "higher role" not in refusal
+    assert "use a token" not in refusal
 
 
 async def test_below_level_5_a_token_has_only_the_released_fields(tmp_path, monkeypatch):
