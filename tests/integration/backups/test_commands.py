@@ -59,6 +59,14 @@ async def test_a_damaged_round_costs_only_what_follows_it(tmp_path: Path) -> Non
             assert [event.data for event in await node.store("main").streams.read("s")] == expected
 
 
+async def test_a_file_that_is_named_like_a_directory_brings_a_warning(tmp_path: Path) -> None:
+    async with running_node(tmp_path / "data") as server:
+        assert "create the directory first" in await shoal(
+            "backup", tmp_path / "backups", "--url", server.url
+        )
+        assert "warning" not in await shoal("backup", tmp_path / "monday.shoal", "--url", server.url)
+
+
 async def test_an_empty_directory_in_the_place_of_backups_brings_a_warning(tmp_path: Path) -> None:
     (disk := tmp_path / "disk").mkdir()
     async with running_node(tmp_path / "data") as server:

@@ -79,6 +79,11 @@ def backup(
         digest = run_until_signalled(_download(target, params, path, content, work))
     document = {"file": str(path), "bytes": work.done, "sha256": digest}
     print_result(document, f"{path}: {work.done:,} bytes, SHA-256 {digest}", as_json=as_json)
+    if not path.suffix and not as_json:
+        note(
+            f"warning: {one_line(file)} is a single file now, to which no later backup can be added. "
+            "For a directory of backups, rename that file, and create the directory first"
+        )
 
 
 def _every_ms(every: str | None, *, last: bool) -> int | None:
