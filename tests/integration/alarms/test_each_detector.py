@@ -152,6 +152,41 @@ async def test_a_bare_level_can_get_a_limit_too(shop):
     assert await shop.node.after(1) == ["over: value in hall/smoke is now watched by the alarm b"]
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("fault", ["error", "unknown", "offline"])
+@pytest.mark.parametrize(("field", "wet", "dry"), [("water_leak", "ON", "OFF"), ("state", "wet", "dry")])
+@pytest.mark.parametrize("is_named", [False, True])
+async def test_a_word_for_a_fault_is_no_all_clear(shop, is_named, field, wet, dry, fault, restarts):
+    await shop.node.set(LEAK | {"field": field if is_named else "flood"})
+    assert await shop.send(**{field: wet}) == [f"firing: {field} in mill is wet"]
+    if restarts:
+        await shop.restart()
+    assert await shop.send(**{field: fault}) == []
+    assert f"is {fault}" in shop.alarm().warning
+    if restarts:
+        await shop.restart()
+        assert await shop.node.after(1) == []
+    assert await shop.send(**{field: dry}) == [f"over: {field} in mill is dry"]
+    assert fault not in (shop.alarm().warning or "")
+
+
+@pytest.mark.parametrize(
+    ("field", "danger", "harmless"),
+    [("gas", "heavy", "none"), ("water_leak", "wet", "normal"), ("water_leak", "wet", "none")],
+)
+async def test_the_owner_s_alarm_ends_at_another_state(shop, field, danger, harmless):
+    await shop.node.set({"kind": "value", "field": field, "equals": danger})
+    told = [each for state in (danger, harmless) for each in await shop.send(**{field: state})]
+    assert [each.partition(":")[0] for each in told] == ["firing", "over"]
+
+
+async def test_the_fault_of_a_device_that_is_no_detector_causes_no_warning(shop):
+    await shop.node.set(LEAK | {"field": "state"})
+    await shop.send(state="dry")
+    await shop.send("printer", state="offline")
+    assert shop.alarm().warning is None
+
+
 async def test_a_state_after_a_level_counts_again(shop):
     await shop.node.set(SMOKE)
     told = [each for level in (1, 255, 0) for each in await shop.send(smoke=level)]

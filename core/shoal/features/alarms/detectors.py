@@ -16,6 +16,7 @@ from shoal.features.alarms.rules import TEXT_CHARACTERS, ValueCondition
 from shoal.features.alarms.wording import Wording, judge
 from shoal.model.descriptions.types import Override, StreamDescription
 from shoal.model.series.field_index import LEAVES
+from shoal.model.series.latest import is_fault
 from shoal.model.series.series import FieldPath, field_name, field_path, interpretations, leaves, number_in
 from shoal.sensors.guesses import UNNAMED
 from shoal.sensors.shown import ShownField, shown_value
@@ -92,11 +93,23 @@ def is_alarming(detector: ShownField, state: State) -> bool | None:
     return word == word_for(detector, detector.alarm_state).casefold()
 
 
-def is_unknown_state(field: ShownField, value: object) -> bool:
-    """Return whether a field is a detector with known states, and `value` is none of them."""
+def is_unknown_state(field: ShownField, value: object, *, was_detector: bool) -> bool:
+    """Return whether a value of an alarm's own field says nothing about the hazard that the field detects."""
+    # A text that no device has announced has known states only while its value is one of them, so a fault needs its own
+    # check. Any other word may be the harmless one that the owner expects. That includes "none", as a Shelly Gas sends.
+    if was_detector and isinstance(value, str) and value.lower() != "none" and is_fault(value):
+        return is_alarming(field, value) is not False
     if not (field.hazard and field.alarm_state):
         return False
     return not isinstance(value, str | int | float) or is_alarming(field, value) is None
+
+
+def stand_in(state: State) -> State:
+    """Return the value with which to describe a field that may be a detector, and has sent `state`."""
+    if isinstance(state, float) and state not in {0, 1}:
+        return 2.0  # Only 0 and 1 can be states by a field's name, so all other numbers are alike.
+    # A tile takes a field that says "offline" for a diagnostic, but a detector that says so has merely failed.
+    return "error" if isinstance(state, str) and state.lower() == "offline" else state
 
 
 def possible_detectors(data: Any, likely: Container[str]) -> Iterator[tuple[str, State]]:

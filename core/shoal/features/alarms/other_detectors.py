@@ -24,6 +24,7 @@ from shoal.features.alarms.detectors import (
     is_for_danger,
     names_of,
     possible_detectors,
+    stand_in,
     watches,
     word_for,
 )
@@ -158,12 +159,7 @@ class OtherDetectors:
         data = decode_payload(event.data_raw, event.content_type)
         found = {}
         for name, state in possible_detectors(data, described.union(override.fields, known)):
-            # Only 0 and 1 can be states by a field's name, so all other numbers share an entry.
-            reading = (
-                event.event_type,
-                name,
-                2.0 if isinstance(state, float) and state not in {0, 1} else state,
-            )
+            reading = event.event_type, name, stand_in(state)
             # The key has the type because True equals 1.0, and the quantity because an entity's event can change that.
             key = stream_id, reading, type(state), name in said.fields and said.fields[name].quantity
             if key not in self._shown:

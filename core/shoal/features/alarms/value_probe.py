@@ -501,7 +501,8 @@ class ValueProbe(EventProbe[ValueCondition]):
         holds, message = compared
         # An unusable value can begin an incident, but not end one.
         is_usable = self.sensors.accept(stream_id, found, order, wording)
-        if not holds and (not is_usable or is_unknown_state(wording.field, value)):
+        was_detector = wording.field.field in self._detectors.fields_of(stream_id)
+        if not holds and (not is_usable or is_unknown_state(wording.field, value, was_detector=was_detector)):
             return None, why_unusable(found)
         if self._doubts.mismatch or self._doubts.stream_with_value is None:
             self._doubts.stream_with_value = stream_id
