@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import click
 
+from shoal import errors
 from shoal.config import CONFIGURATION, Key
 from shoal.http.protocol.problems import STATUS
 from shoal.model.machine.feature_levels import CHANGES
@@ -19,6 +20,7 @@ from shoal_host.group import COMMANDS
 from shoal_host.group import main as cli
 from shoal_host.image.generated import manual_table
 from shoal_host.image.sources import card_layout
+from shoal_host.terminal.exits import ERROR, exit_code
 from tools import python_reference
 
 ALL_METRICS: Final = merged(METRICS, *(feature.metrics for feature in FEATURES))
@@ -79,6 +81,24 @@ def problems() -> str:
 
     return _table(
         "| status | codes |", (f"| {each} | {codes(each)} |" for each in sorted({*STATUS.values()}))
+    )
+
+
+def exit_codes() -> str:
+    """The error codes of each exit code but the general one."""
+    kinds = (
+        each
+        for each in vars(errors).values()
+        if isinstance(each, type) and issubclass(each, errors.ShoalError)
+    )
+    exits = {kind.code: exit_code(kind.__new__(kind)) for kind in kinds}
+
+    def codes(number: int) -> str:
+        return ", ".join(f"`{code}`" for code in sorted(exits) if exits[code] == number)
+
+    return _table(
+        "| exit code | errors |",
+        (f"| {each} | {codes(each)} |" for each in sorted({*exits.values()} - {ERROR})),
     )
 
 
@@ -197,6 +217,7 @@ SECTIONS: Final[dict[tuple[str, str], Callable[[], str]]] = {
     ("reference/monitoring.md", "metrics"): metrics,
     ("reference/cards.md", "layout"): lambda: manual_table(card_layout()),
     ("reference/http.md", "errors"): problems,
+    ("reference/cli.md", "exit codes"): exit_codes,
     ("reference/cli.md", "shared options"): shared_options,
     ("reference/cli.md", "directory options"): directory_options,
     ("reference/cli.md", "commands"): commands,

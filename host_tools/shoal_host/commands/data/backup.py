@@ -56,8 +56,8 @@ def backup(
     DIR gets what is new since the last backup there. It keeps every backup for a day, and one for each day of a week.
     With --json each round prints {"directory", "files", "bytes"}.
 
-    The copy is consistent, and appends continue meanwhile. It holds events, streams, snapshots and subscriptions, but
-    no tokens and no keys. The token must have the role admin for all streams. To restore an increment you need
+    The copy is consistent, and appends continue meanwhile. It holds all that the stores have, but no tokens, passwords
+    or keys. The token must have the role admin for all streams. To restore an increment you need
     every file since the full backup, so keep them all. With --json it prints one document: {"file", "bytes", "sha256"}.
     """
     from shoal_host.commands.data.backup_directory import keep, require_disk

@@ -130,8 +130,8 @@ def restore(
 ) -> None:
     """Restore backup FILES to a directory, a card, a service or JetStream.
 
-    Pass a directory of backups, one of its folders or files, or a full backup and then its increments in the order
-    they were made. If a restore is interrupted, run the same command again.
+    Pass a directory of backups, or a folder or file inside it. Of single files, pass the full backup and then all its
+    increments, oldest first. If a restore is interrupted, run the same command again.
 
     --url and --service replace the original, which must be off. The target keeps its identity, keys, tokens and
     secrets, and its former data is set aside. --url needs an admin token for all streams.

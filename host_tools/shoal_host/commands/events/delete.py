@@ -36,9 +36,9 @@ def delete(
 ) -> None:
     """Delete STREAM with all its events and roll-ups.
 
-    Only a backup can bring the events back: see 'Undo a mistake' in `shoal manual operate/backup`. Unless --hard is
-    given, a later append creates the stream again and continues its version numbers. Deleting a stream that does not
-    exist is not an error.
+    Only a backup or an export can bring the events back: see 'Undo a mistake' in `shoal manual operate/backup`. Unless
+    --hard is given, a later append creates the stream again and continues its version numbers. Deleting a stream that
+    does not exist is not an error.
 
     On a terminal, the command asks first. It writes nothing to an archive, and warns if the stream has one.
 

@@ -81,7 +81,9 @@ def alarm() -> None:
 @click.option("--subscription", type=NAME, help="Name of the subscription, or of an output connector.")
 @click.option("--above", type=float, help="Fire above this value, percentage or number of events.")
 @click.option("--below", type=float, help="Fire below this value.")
-@click.option("--equals", metavar="TEXT", help="Fire when the value is this text; case matters.")
+@click.option(
+    "--equals", metavar="TEXT", help="Fire when the value is exactly this text, or its tile shows this word."
+)
 @click.option("--warnings", is_flag=True, help="Fire for warnings too, and not only for critical problems.")
 @click.option(
     "--for",
