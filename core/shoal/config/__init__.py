@@ -233,7 +233,7 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     Key(
         "store",
         several(_STORE),
-        "store to open, created if missing; overrides the stores in the configuration file",
+        "store to create if it is missing; the file's tables for other stores are then ignored",
         "--store",
         "NAME",
     ),
