@@ -51,6 +51,7 @@ class Block(NamedTuple):
     language: str
     title: str
     text: str
+    folder: str = ""
 
     @property
     def expected_output(self) -> list[str]:
@@ -73,7 +74,7 @@ class Block(NamedTuple):
 
 PAGES = (ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md")))
 BLOCKS = [
-    Block(page.stem, *found)
+    Block(page.stem, *found, page.parent.name)
     for page in PAGES
     for found in re.findall(r"^```(\w+) ?(\w*)\n(.*?)^```$", page.read_text(), re.MULTILINE | re.DOTALL)
 ]

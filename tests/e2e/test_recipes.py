@@ -21,7 +21,8 @@ from tests.support.shown_output import assert_printed
 RECIPES = [
     block
     for block in PYTHON
-    if block.page in {"event-sourcing", "projections", "recipes"} or "def decode(" in block.text
+    if f"{block.folder}/{block.page}" in {"start/event-sourcing", "guide/projections", "reference/recipes"}
+    or "def decode(" in block.text
 ]
 """The programs that may be run again. The other examples append again in each run."""
 OPENING = re.compile(rf'\.open\("main", [^)]*\)|\.connect\("{DEFAULT_URL}"\)')

@@ -118,7 +118,7 @@ async def test_the_worker_ends_on_sigterm_with_its_events_acknowledged(tmp_path)
 
 
 async def test_the_guides_follower_ends_on_sigterm_holds_back_retention_and_is_replaced(tmp_path):
-    (first,) = [block for block in PYTHON if block.page == "projections"]
+    (first,) = [block for block in PYTHON if (block.folder, block.page) == ("guide", "projections")]
     (tmp_path / "tables.py").write_text(first.text.partition("\nwith shoal")[0])
     for name in ("follower", "replacing"):
         (tmp_path / f"{name}.py").write_text(TITLED[name].text)
