@@ -132,7 +132,9 @@ _COUNT = whole(1, 1_000_000)
 _MODE = choice("single", "cluster", "jetstream")
 _LEVEL = choice("debug", "info", "warning", "error")
 _METHODS = several(choice("multicast", "mdns", "k8s", "static"))
-_HOSTS_DOC = "additional names allowed in the Host header when the node runs without access tokens"
+_HOSTS_DOC = (
+    "further host names, without a port, that requests may use when the node runs without access tokens"
+)
 _ORIGINS_DOC = "origins of web pages that may call the node (CORS)"
 _TLS_DOC = "certificate for HTTPS in a cluster: http.tls_cert, or the one in tls_dir"
 _METHODS_DOC = "how nodes of a cluster find each other: multicast, mdns, k8s, static, or none"
@@ -282,7 +284,7 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     Key(
         "limits.body_bytes",
         whole(1024, 2**30),
-        "maximum size of a request body; capped at 512 MiB",
+        "maximum size of a request body, at least limits.event_bytes; capped at 512 MiB",
     ),
     Key("limits.event_bytes", whole(1, 2**30), "maximum size of an event; capped at 512 MiB"),
     Key("limits.events_per_append", _COUNT, "maximum number of events in an append"),
