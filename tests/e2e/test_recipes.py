@@ -25,7 +25,8 @@ RECIPES = [
     or "def decode(" in block.text
 ]
 """The programs that may be run again. The other examples append again in each run."""
-OPENING = re.compile(rf'\.open\("main", [^)]*\)|\.connect\("{DEFAULT_URL}"\)')
+OPENING = re.compile(rf'\.open\("main", [^()]*\)|\.connect\("{DEFAULT_URL}"\)')
+"""A call that a connection can replace. That leaves out an `open` with a `Config(...)`, which a client cannot pass."""
 SAMPLE_STEP = 17
 
 
