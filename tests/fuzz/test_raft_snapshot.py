@@ -103,6 +103,15 @@ def test_a_corrupted_transfer_is_refused_and_a_correct_one_is_then_accepted(targ
     assert target.rows()[""]["store"] == [("mine", 1)]
 
 
+def can_be_sent(body) -> bool:
+    """Hypothesis draws a configuration's numbers without a bound, whereas a chunk has at most 64 bits for each."""
+    try:
+        ChunkWriter().write(body)
+    except OverflowError:
+        return False
+    return True
+
+
 bodies = st.one_of(
     st.builds(Events, names, st.integers(0, 3), st.integers(0, 40), rows),
     st.builds(
@@ -111,7 +120,7 @@ bodies = st.one_of(
         st.integers(0, 3),
         configuration_index=st.integers(-1, 40),
         stores=st.lists(places, max_size=3).map(tuple),
-    ),
+    ).filter(can_be_sent),
     st.builds(Rows, names, tables, rows),
     st.builds(TableEnd, names, tables, st.binary(max_size=32)),
     st.builds(End, st.binary(max_size=32)),
