@@ -77,6 +77,15 @@ async def test_a_repeated_ack_has_the_same_result_after_the_stream_is_deleted(st
         await store.subscriptions.ack("s", "sub", 3)
 
 
+async def test_a_deleted_event_needs_no_ack_even_if_it_was_read_ahead(store):
+    await prepared(store, max_in_flight=1)
+    assert len(await store.subscriptions.pull("sub", 3)) == 1
+    with pytest.raises(LeaseExpired):
+        await store.subscriptions.ack("s", "sub", 2)
+    await store.streams.delete("s")
+    assert await store.subscriptions.ack("s", "sub", 2) == 0
+
+
 async def test_a_nack_repeated_counts_once(store):
     await prepared(store, 1)
     (first,) = leases(await pull(store, 1))

@@ -440,7 +440,8 @@ class Dispatcher:
         nothing is acknowledged. The call then returns those events instead, so that the caller can look up their
         positions and retry.
         """
-        items = self.delivery.find(events)
+        # An event that was only read ahead may have been deleted since, which only the store knows.
+        items = {event: item for event, item in self.delivery.find(events).items() if item.taken}
         others = events - items.keys()
         if missing := others - positions.keys():
             return missing
