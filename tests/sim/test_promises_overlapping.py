@@ -10,7 +10,7 @@ from tests.support.promises.apart import apart
 from tests.support.promises.overlap import check
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
 
-QUICK_SEEDS = (2, 4)
+QUICK_SEEDS = (2, 4, 298047130)
 BLOCKS = 4
 BLOCK_SEEDS = in_soak(50, otherwise=30)
 KINDS = (

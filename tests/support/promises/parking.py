@@ -90,7 +90,10 @@ class Parking:
             fresh < call.ended and call.began <= tick for call in history.of(*INTERRUPTING)
         ):
             return len(handouts) > history.options.max_retries
-        failures = sum(each.pull.ended > fresh and self._may_fail(each) <= tick for each in handouts)
+        # An event can be listed as parked while a consumer has it. That delivery may fail after the replay.
+        failures = sum(
+            max(each.pull.ended, at := self._may_fail(each)) > fresh and at <= tick for each in handouts
+        )
         return failures > history.options.max_retries
 
     def _replays_of(self, life: Life) -> Iterator[Call]:
