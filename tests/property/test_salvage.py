@@ -132,6 +132,7 @@ def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(
         (354008001, 354008161),
         (100421003, 100421059),
         (840202, 840698),
+        (298047003, 298047947),
     ],
 )
 def test_rare_damage_that_once_broke_a_promise(aged: Aged, home: Path, past: int, seed: int) -> None:

@@ -375,7 +375,10 @@ class _StoreJudge:
             return
         if life is None:
             return
-        if event.version != life.event.version and life.expected >= 0:
+        # If heavy damage has also hit the meta table, nothing may show which appends the file had. Those are stored
+        # again, which pushes later versions up. That reuses no version, and the stream must be named.
+        may_rise = not self.case.is_light and "meta" in self.hits.rows and event.version > life.event.version
+        if event.version != life.event.version and life.expected >= 0 and not may_rise:
             yield "has another version than its append expected"
         elif event.version != life.event.version and event.stream_id not in self.listed.moved:
             yield "has another version, and the report does not name its stream"
