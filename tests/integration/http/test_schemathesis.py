@@ -108,6 +108,7 @@ checks.positive_data_acceptance.enabled = false
 [[operations]]
 include-path-regex = "/(subscriptions|retention)/.name.$"
 checks.positive_data_acceptance.enabled = false
+generation.allow-extra-parameters = false  # unknown headers are ignored, as everywhere in HTTP
 """
 
 # Routes that are not fuzzed. Dropping a store would break other requests. A subscription push never ends, and a pull

@@ -10,7 +10,7 @@ import msgspec
 from shoal.model.reads.selection import Selection
 from shoal.types import MAX_VERSION
 
-PROJECTION_NAME: Final = re.compile(r"[\w.-]{1,128}", re.ASCII)
+PROJECTION_NAME: Final = re.compile(r"[A-Za-z0-9_.-]{1,128}")
 NAME_RULE: Final = "use 1 to 128 letters, digits, `_`, `.` and `-`"
 
 _Number = Annotated[int, msgspec.Meta(ge=0, le=MAX_VERSION)]

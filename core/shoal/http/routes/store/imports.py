@@ -18,6 +18,7 @@ from shoal.http.protocol import bodies
 from shoal.http.protocol.auth import Access
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import ExpectedVersion, NoQuery, ReuseIds
+from shoal.http.protocol.preconditions import check_expected_version
 from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.http.routes.store.copies import EVENT_DEPTH, propose_copy
 from shoal.model.event_copies import CopiedEvent
@@ -74,6 +75,8 @@ async def _store(call: Call, shape: type[SentBatch]) -> web.StreamResponse:
     events, sent = await context.bodies.parse(_validate, raw, shape, context.limits, call.access)
     # Free the body's memory before waiting for the commit.
     del raw
+    for version in sent.expected_versions.values():
+        check_expected_version(version, "/expected_versions")
     removals = sent.removals if isinstance(sent, SentBatchWithRemovals) else None
     return call.respond(
         await call.store.imports.append(events, sent.expected_versions, sent.reuse_ids, removals)

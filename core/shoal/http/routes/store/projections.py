@@ -10,9 +10,14 @@ from shoal.errors import AlreadyExists, BodyTooLarge
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Body, Response, RouteTable
-from shoal.store.common.projection_reports import ProjectionReport
+from shoal.store.common.projection_reports import PROJECTION_NAME, ProjectionReport
 
-ROUTES: Final = RouteTable(problems=(AlreadyExists, BodyTooLarge))
+ROUTES: Final = RouteTable(
+    problems=(AlreadyExists, BodyTooLarge),
+    id_schemas={
+        "name": {"type": "string", "pattern": f"^{PROJECTION_NAME.pattern}$", "not": {"enum": [".", ".."]}}
+    },
+)
 
 
 @ROUTES.add(
