@@ -90,6 +90,10 @@ include-name = "PUT /v1/dashboard"  # a chart needs exactly one of two optional 
 checks.positive_data_acceptance.enabled = false
 
 [[operations]]
+include-name = "PUT /v1/projections/{name}"  # a selection's tags and types follow rules that its schema lacks
+checks.positive_data_acceptance.enabled = false
+
+[[operations]]
 include-name = "PATCH /v1/overrides"  # a text must be visible, and a key must be the name of a field
 checks.positive_data_acceptance.enabled = false
 
