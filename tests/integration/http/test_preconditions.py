@@ -104,6 +104,16 @@ async def test_a_stream_is_deleted_only_at_the_version_that_is_expected(
     assert (left.status == 200) is (status != 204)
 
 
+@pytest.mark.parametrize(
+    ("expected", "status"), [({"s": -1}, 200), ({"s": 0}, 409), ({"s": -3}, 400), ({"other": -3}, 400)]
+)
+async def test_an_import_checks_its_expected_versions(server, expected, status):
+    events = [{"stream_id": "s", "event_id": "e", "event_type": "t", "data": 1, "occurred_at": 0}]
+    reply = await server.call("POST", "/v1/import", {"events": events, "expected_versions": expected})
+    assert reply.status == status
+    assert ((await server.call("GET", "/v1/streams/s")).status == 200) is (status == 200)
+
+
 async def test_a_missing_stream_matches_no_version(server: HttpNode) -> None:
     for condition in ('"0"', "*"):
         assert (await server.call("DELETE", "/v1/streams/s", headers={MATCH: condition})).status == 412
