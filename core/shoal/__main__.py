@@ -13,7 +13,15 @@ from typing import Any
 
 import shoal
 from shoal.base.portable.machine import require_posix
-from shoal.config import CONFIG_FILE_VARIABLE, CONFIGURATION, Config, Key, load, unknown_variables
+from shoal.config import (
+    CONFIG_FILE_VARIABLE,
+    CONFIGURATION,
+    Config,
+    Key,
+    ignored_stores,
+    load,
+    unknown_variables,
+)
 from shoal.errors import ConfigError, InvalidRequest
 from shoal.server.member_settings import with_member_settings
 from shoal.server.signals import prepare_signals
@@ -103,8 +111,15 @@ def read_config(arguments: Mapping[str, Any], environ: Mapping[str, str]) -> Con
     """Load the configuration from the arguments, the environment and the TOML file. Raises ConfigError."""
     values = dict(arguments)
     path = values.pop("config", None) or environ.get(CONFIG_FILE_VARIABLE)
+    text = _read_file(path) if path else None
     # `with_member_settings` adds the cluster's settings, if the node has stored any in its data directory.
-    return load(values, environ, _read_file(path) if path else None, with_member_settings)
+    config = load(values, environ, text, with_member_settings)
+    for name in ignored_stores(text, config):
+        print_line(
+            f"shoald: the file's settings for the store {name} are ignored, because --store or SHOAL_STORE "
+            "names only other stores: name that store too, or none"
+        )
+    return config
 
 
 def _read_file(path: str) -> str:

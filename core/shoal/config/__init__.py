@@ -62,6 +62,7 @@ __all__ = (
     "StorageConfig",
     "StoreConfig",
     "StoreSettings",
+    "ignored_stores",
     "load",
     "standard_form",
     "unknown_variables",
@@ -474,6 +475,12 @@ def unknown_variables(environ: Mapping[str, str]) -> list[str]:
     """The variables that begin with `SHOAL_` and are not known to shoald."""
     known = {key.variable for key in CONFIGURATION} | _OTHER_VARIABLES
     return sorted(name for name in environ if name.startswith("SHOAL_") and name not in known)
+
+
+def ignored_stores(toml_text: str | None, config: Config) -> list[str]:
+    """The stores whose own settings in the file are not used, because `--store` has named only other stores."""
+    in_file = _stores(parse_toml(toml_text).get("stores", []), None, config.mode)
+    return [store.name for store in in_file if store not in (*config.stores, StoreConfig(store.name))]
 
 
 def _flatten(table: Mapping[str, Any]) -> Values:

@@ -276,6 +276,19 @@ def test_only_loopback_hosts_are_recognised_as_loopback(host: str, expected: boo
     assert is_loopback(host) is expected
 
 
+@pytest.mark.parametrize(
+    ("named", "warnings"), [("main", 1), ("plain", 1), ("main,readings", 0), ("", 0)], ids=repr
+)
+def test_ignored_settings_of_a_store_are_mentioned(tmp_path, capsys, monkeypatch, named, warnings):
+    file = tmp_path / "shoal.toml"
+    file.write_text('[[stores]]\nname = "plain"\n[[stores]]\nname = "readings"\ndata_dir = "disk"\n')
+    monkeypatch.setenv("SHOAL_STORE", named)
+    monkeypatch.setattr("shoal.server.shoald.run", lambda _config: 0)
+    assert main(["--data-dir", str(tmp_path), "--config", str(file)]) == 0
+    lines = capsys.readouterr().err.splitlines()
+    assert ["the store readings are ignored" in line for line in lines] == [True] * warnings
+
+
 def test_an_unknown_variable_is_mentioned(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
