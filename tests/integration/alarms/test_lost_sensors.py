@@ -180,6 +180,8 @@ async def test_two_dead_topics_of_one_server_are_both_named(node):
         ("freezer", "DS18B20.Temperature", -127.0),
         ("freezer", "waterTemp", "-127.00"),
         ("freezer", "watertemp", -127),
+        ("freezer", "t", -127),
+        ("freezer", "value", -127),
         ("esp/temperature/freezer", "value", -127),
         ("esp/sensor/freezer_temperature/state", "value", -127),
     ],
@@ -204,7 +206,13 @@ async def test_a_failed_probe_ends_no_incident_and_is_lost_until_it_works(tmp_pa
 
 @pytest.mark.parametrize(
     ("field", "value", "valid"),
-    [("rssi", -127, None), ("celsius", -127.5, None), ("celsius", -127, [-200, 50])],
+    [
+        ("rssi", -127, None),
+        ("power", -127, None),
+        ("grid_power", -127, None),
+        ("celsius", -127.5, None),
+        ("celsius", -127, [-200, 50]),
+    ],
 )
 async def test_only_that_number_in_a_temperature_without_limits_is_a_failure(node, field, value, valid):
     await report(node, "probe", [{field: 40}])

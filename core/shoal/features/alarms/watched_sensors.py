@@ -50,7 +50,7 @@ from shoal.model.descriptions.types import StreamDescription
 from shoal.model.series.latest import is_fault, is_unusable
 from shoal.model.series.series import field_path, number_in
 from shoal.model.series.sieve import Sieve
-from shoal.sensors.guesses import BARE
+from shoal.sensors.guesses import is_quantity
 from shoal.sensors.home_assistant import described_by
 from shoal.sensors.latest import read_latest
 from shoal.sensors.namesakes import namesakes_of
@@ -320,11 +320,13 @@ class WatchedSensors:
         if value != PROBE_FAILURE or self._index.field_override(stream_id, self._path).valid:
             return False
         description = self._index.described(stream_id).fields.get(field.field)
-        # `BARE` is the field name `value`, which says nothing. The stream's id may then reveal a temperature.
-        name = stream_id if field.field == BARE and not (field.unit or field.diagnostic) else field.field
-        return bool(
-            _TEMPERATURE.search(f"{name} {field.label} {field.unit} {description and description.quantity}")
-        )
+        quantity = description and description.quantity
+        # A field such as `t` or `value` may be a temperature too. A needless warning is better than a false all-clear.
+        if not (
+            field.unit or field.diagnostic or quantity or any(map(is_quantity, (field.field, field.label)))
+        ):
+            return True
+        return bool(_TEMPERATURE.search(f"{field.field} {field.label} {field.unit} {quantity}"))
 
     def why_retired(self, stream_id: str) -> str | None:
         """Return why the incident of a stream ends although its last reading meets the condition."""
