@@ -147,6 +147,7 @@ def _salvage(node: Setup) -> str:
         alone = "" if node.role == "single" else " --alone"
         return f"run `shoal device salvage{alone}` on your computer, which makes the board run `shoal salvage`{disk}"
     salvage = f"shoal salvage --data-dir {quote(node.data_dir)} --to {quote(node.data_dir + '-salvaged')}"
+    salvage += " --config CONFIG_FILE" if node.has_store_dirs else ""
     salvage += f" --backup {quote(node.backup_dir)}" if node.backup_dir else ""
     unknown = "" if node.backup_dir else ". If you have backups, add each file or directory with --backup"
     if node.installation == "service":

@@ -33,6 +33,8 @@ class Setup(NamedTuple):
     cluster_id: str = "ID"
     # This is true if the node got its keys and settings through `shoal cluster invite`.
     is_invited: bool = False
+    has_store_dirs: bool = False
+    """Whether a store has its own `data_dir`, which only the node's configuration file names."""
 
 
 class Damaged(NamedTuple):

@@ -45,6 +45,7 @@ def setup_of(
         identity.node_id,
         identity.cluster_id,
         (config.data_dir / MEMBER_DIR).is_dir(),
+        any(store.data_dir for store in config.stores),
     )
 
 

@@ -466,7 +466,7 @@ def open_databases(
             # Without `keeps_damage`, any damage raises DatabaseCorrupt, upon which the callers replace the databases.
             keeps_damage = not cached and (waits or not can_repair(journal))
             _check(engine, keeps_damage=keeps_damage)
-            _require_fit(journal, engine)
+            _require_fit(journal, engine, layout)
             _catch_up(journal, engine, cached=cached, keeps_damage=keeps_damage)
             engine.save_damage()
             remove_orphans(files, engine, layout.others(generation))
@@ -492,7 +492,7 @@ def _check(engine: Engine, *, keeps_damage: bool) -> None:
     suspect.unlink(missing_ok=True)
 
 
-def _require_fit(journal: Journal, engine: Engine) -> None:
+def _require_fit(journal: Journal, engine: Engine, layout: DataLayout) -> None:
     """Raise BrokenDirectory unless the journal continues where the databases end."""
     cause = "so the directory is damaged or was not copied as a whole"
     if engine.newest_applied > journal.last_index:
@@ -501,6 +501,11 @@ def _require_fit(journal: Journal, engine: Engine) -> None:
             f"{journal.last_index}, {cause}"
         )
     if journal.first_index > engine.oldest_applied + 1:
+        if own := ", ".join(map(str, layout.data_dirs[1:])):
+            cause = (
+                f"so first check that each store's own disk is mounted ({own}), and start again. "
+                "If the node still refuses, its data is damaged or was not copied as a whole"
+            )
         raise BrokenDirectory(
             f"{engine.directory}: the journal begins at entry {journal.first_index}, but the database ends at "
             f"{engine.oldest_applied}, {cause}"

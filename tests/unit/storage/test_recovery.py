@@ -7,6 +7,7 @@ import shutil
 import apsw
 import pytest
 
+from shoal.config import StoreConfig
 from shoal.errors import ConfigError, DataDirLocked, StorageError
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.node import feature_level
@@ -78,6 +79,24 @@ async def test_a_database_behind_its_journals_beginning_is_refused(tmp_path):
     shutil.rmtree(tmp_path / "b" / "db")
     shutil.copytree(tmp_path / "a" / "db", tmp_path / "b" / "db")
     await refused(tmp_path / "b", "the journal begins at entry")
+
+
+async def test_a_stores_missing_disk_is_named_before_a_salvage(tmp_path):
+    disk = tmp_path / "disk"
+    config = small(tmp_path / "card", StoreConfig("main", data_dir=disk))
+    async with opened(config, inline_dependencies()) as node:
+        for _ in range(60):
+            await node.store("main").streams.append("s", ANY_VERSION, events(1, size=4_000))
+        for _ in range(3):
+            await commit(node)
+    disk.rename(tmp_path / "unplugged")
+    for _ in range(2):
+        with pytest.raises(StorageError, match=f"is mounted .{disk}.*shoal salvage [^`]* --config "):
+            await Node.open(config, dependencies=inline_dependencies())
+    shutil.rmtree(disk)
+    (tmp_path / "unplugged").rename(disk)
+    async with opened(config, inline_dependencies()) as node:
+        assert len(await node.store("main").streams.read("s")) == 60
 
 
 async def test_the_database_of_another_journal_is_refused(tmp_path):
