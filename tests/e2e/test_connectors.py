@@ -167,6 +167,17 @@ async def test_the_commands_report_a_broker_that_cannot_be_reached(tmp_path, mon
 
 
 @pytest.mark.slow
+async def test_removing_an_output_says_how_many_events_it_has_not_sent(tmp_path):
+    async with running_node(tmp_path) as node:
+        for name, stream in (("behind", "s"), ("idle", "other")):
+            await shoal(node, f"output set {name} mqtt://127.0.0.1:{free_port()} --stream {stream}")
+        await node.append("s", 1, 2, 3)
+        assert "warning" not in await shoal(node, "output remove idle")
+        assert "behind had not sent 3 of its events" in await shoal(node, "output remove behind")
+        assert "warning" not in await shoal(node, "output remove behind", 4)
+
+
+@pytest.mark.slow
 async def test_the_commands_say_what_discovery_has_found_and_refused(tmp_path, broker):
     async with running_node(tmp_path) as node:
         assert "add --discover" in await shoal(node, f"input set home {broker.url}", 2)

@@ -276,6 +276,12 @@ def _with_saved_start(target: Target, name: str, definition: OutputDefinition) -
     return definition
 
 
+def _waiting_for(target: Target, name: str) -> int:
+    """Return how many events an output has not sent, including the parked ones."""
+    found = getattr(_use("output", target, lambda connectors: connectors.list()), "outputs", ())
+    return sum((each.status.lag or 0) + each.status.parked for each in found if each.name == name)
+
+
 def _describe(shown: Input | Output) -> str:
     if isinstance(shown, InputDefinition):
         gathering = f", gathered for {shown.gather_ms / 1000:g}s" if shown.gather_ms else ""
@@ -359,7 +365,13 @@ def _add_shared_commands(group: click.Group, kind: Kind, example: str) -> None:
     @_name
     @target_options
     def remove(target: Target, name: str, *, as_json: bool) -> None:
+        waiting = _waiting_for(target, name) if kind == "output" else 0
         _use(kind, target, lambda connectors: connectors.remove(name))
+        if waiting:
+            note(
+                f"warning: {name} had not sent {waiting:,} of its events. They stay in the store, "
+                "and a new output sends them only with --from beginning"
+            )
         print_result({"name": name, "removed": True}, f"removed {name}", as_json=as_json)
 
 
