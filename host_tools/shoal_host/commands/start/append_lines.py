@@ -288,7 +288,7 @@ class BatchAppender:
             self._before() if error.outcome != "unknown" else f"{self._before()}, {self._unknown()}"
         )
         if self._is_idempotent and (self.tally.count or error.outcome == "unknown"):
-            error.add_note("the whole file can be sent again: nothing is stored twice")
+            error.add_note("with the same options, the whole file can be sent again: nothing is stored twice")
 
     def _name_lines(self, error: InvalidRequest) -> None:
         at = re.match(r"/events/(\d+)", error.pointer)
