@@ -215,7 +215,8 @@ class OtherHistory(ShoalError):
             detail
             or f"the position belongs to history {expected_history[:40]!r}, but the store's history is now "
             f"{actual_history!r}. The store was restored from a backup, recovered on one node, or recreated, and may "
-            "have lost events. Reconnect, and read again from the beginning or from an event known to be stored",
+            "have lost events. Reconnect, and read again from the beginning or from an event known to be stored. "
+            "A subscription needs no reset, so just start its consumer again",
             expected_history=expected_history,
             actual_history=actual_history,
         )
