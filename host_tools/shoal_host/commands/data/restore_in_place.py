@@ -40,7 +40,10 @@ def chosen_secrets(restored: Path, chosen: Path, key_file: Path | None) -> Seale
     `restored` is the folder whose files are restored. `chosen` is the same, or the folder with the latest backups if
     --until goes back to an earlier history. Returns None without a `key_file`.
     """
-    unused = "has tokens and secrets too: if the target lacks them, restore that folder with its --key-file"
+    unused = (
+        "has tokens and secrets too: if the target lacks them, restore that folder with its --key-file. "
+        "If you do that later, first export the events that were added meanwhile"
+    )
     if key_file is None:
         warn([f"{each} {unused}" for each in (chosen, restored) if versions_in(each)][:1])
         return None
