@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -162,6 +163,25 @@ async def test_write_ahead_logs_are_truncated_when_the_node_is_idle(
         await fill(node, count=4_000)
         await eventually(while_healthy(node, lambda: database_of(node).wal_bytes() == 0))
         assert len(await node.store("main").streams.read("gone", count=5_000)) == 4_000
+
+
+async def test_appends_resume_if_the_next_segment_has_taken_the_freed_space(tmp_path, monkeypatch):
+    monkeypatch.setattr("shoal.storage.disk.free_space.RETRY_S", 3_600)
+    files = FailingFiles()
+    config = small(tmp_path, reserve_bytes=2 * SEGMENT)
+    async with opened(config, Dependencies(clock=FakeClock(), files=files)) as node:
+        append = partial(node.store("main").streams.append, "s", ANY_VERSION)
+        assert await hold_reserve(node)
+        files.free = 2 * SEGMENT - 1
+        with pytest.raises(DiskFull):
+            for _ in range(100):
+                await append(events(1, size=SEGMENT // 10))
+        files.free += 1
+        await asyncio.to_thread(node._journal.prepare_spare)
+        files.free -= SEGMENT
+        node._free_space.keep()
+        await eventually(while_healthy(node, lambda: node.sequencer.disk_full is None))
+        await append(events(1, size=SEGMENT // 10))
 
 
 async def test_a_full_disk_accepts_appends_again_after_a_delete(

@@ -52,7 +52,7 @@ class FreeSpace:
         self._failed = failed
         self._loop = asyncio.get_running_loop()
         self._closed = False
-        self._journal_waits = False
+        self._journal_has_room: Callable[[], bool] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self.full: DiskFull | None = None
         """The reason why appends are refused, or None while they are accepted."""
@@ -78,9 +78,9 @@ class FreeSpace:
         self._reserve.release()
         self._loop.call_soon_threadsafe(self.mark_full)
 
-    def journal_is_full(self) -> None:
-        """Refuse appends until the journal's next segment fits. Safe to call from any thread."""
-        self._journal_waits = True
+    def journal_is_full(self, has_room: Callable[[], bool]) -> None:
+        """Refuse appends until the journal `has_room` for its next segment. Safe to call from any thread."""
+        self._journal_has_room = has_room
         self._loop.call_soon_threadsafe(self.mark_full)
 
     def mark_full(self) -> None:
@@ -108,13 +108,9 @@ class FreeSpace:
         # If the journal had no room for a segment, the disk is full until one fits, even though the reserve exists. If
         # the reserve is gone, it was released so that the journal could begin that segment and record a removal. Then
         # it only remains to allocate the reserve again.
-        if (
-            self._journal_waits
-            and reserve.held
-            and reserve.free_bytes < self._segment_bytes + reserve.floor_bytes
-        ):
+        if self._journal_has_room and reserve.held and not self._journal_has_room():
             return False
-        self._journal_waits = False
+        self._journal_has_room = None
         return reserve.hold()
 
     def _on_reserve(self, held: object) -> None:

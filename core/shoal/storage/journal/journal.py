@@ -94,7 +94,7 @@ class Journal:
         self._segment_bytes = segment_bytes
         self.floor_bytes = floor_bytes
         """The disk space that a new segment must leave free, except with `use_reserve`."""
-        self.on_full: Callable[[], None] | None = None
+        self.on_full: Callable[[Callable[[], bool]], None] | None = None
         """Called on the appending thread when the disk has no room for a segment of the usual size."""
         self.on_synced: Callable[[Path, int, bytes], None] = lambda _path, _offset, _beginning: None
         """Called with the segment, offset and first bytes of each synced batch. If it raises, the append fails."""
@@ -385,9 +385,14 @@ class Journal:
             spare = self._segment_files.has_spare() and size == self._segment_bytes
             if not spare and not use_reserve and not self._segment_files.has_space(size + self.floor_bytes):
                 if self.on_full is not None and size == self._segment_bytes:
-                    self.on_full()
+                    self.on_full(self._has_room)
                 raise DiskFull(DISK_FULL)
             self._start_segment(self._next_head(size), spare=spare)
+
+    def _has_room(self) -> bool:
+        """Whether the next segment fits. A spare counts, because it may have taken the space that was just freed."""
+        files = self._segment_files
+        return files.has_spare() or files.has_space(self._segment_bytes + self.floor_bytes)
 
     def _next_head(self, size: int) -> SegmentHead:
         return SegmentHead(
