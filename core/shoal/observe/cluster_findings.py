@@ -97,7 +97,7 @@ def of_node(view: View) -> Iterator[Finding]:
         # The text is about a cloned card or a move to other hardware. Without members, no cluster works meanwhile.
         yield of_text("identity-conflict", "warning" if view["members"] else "critical", conflict, name)
     if view["disk_full"]:
-        remedy = f"free some space on {name}, or delete streams permanently (--hard); reads still work"
+        remedy = f"free some space on {name}, or remove old events with `shoal scavenge`; reads still work"
         yield Finding(
             "disk-full", "critical", f"the disk of {name} is full: it refuses appends", remedy, name
         )

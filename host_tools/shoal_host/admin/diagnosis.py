@@ -68,6 +68,17 @@ def best_view(found: Sequence[View]) -> View:
     return max(found, key=lambda view: (view["role"] == "leader", view["term"], view["last_index"]))
 
 
+def margin_of(view: View, found: Sequence[View]) -> int:
+    """Return how many more voters may fail, or a negative number without a quorum. `found` has the members' views."""
+    margin: int = view["quorum"]["margin"]
+    # A voter with a full disk is alive, but cannot acknowledge an append in the place of one that fails.
+    full = {each["node_id"] for each in found if each["disk_full"]}
+    useless: int = sum(
+        each["id"] in full and each["alive"] and each["role"] != "learner" for each in view["members"]
+    )
+    return min(margin, max(margin - useless, 0))
+
+
 def on_jetstream(view: View) -> bool:
     """Return whether the cluster keeps its log in JetStream. Nodes on old releases report no mode."""
     return view.get("mode") == "jetstream"

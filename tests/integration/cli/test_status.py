@@ -322,6 +322,19 @@ async def test_a_full_disk_is_one_problem(node, board, monkeypatch):
     assert text.endswith("1 problem needs attention.\n")
 
 
+@pytest.mark.slow
+async def test_a_member_with_a_full_disk_cannot_stand_in_for_another(tmp_path, monkeypatch):
+    async with in_process_cluster(tmp_path, monkeypatch) as cluster:
+        leader = await site(cluster)
+        assert "1 may fail" in (await shoal("cluster", "status", "--url", leader.http.url)).stdout
+        info = Node.info
+        monkeypatch.setattr(Node, "info", lambda self: info(self) | {"disk_full": self is not leader.node})
+        assert "none may fail" in (await shoal("cluster", "status", "--url", leader.http.url)).stdout
+        found = await report(leader.http.url, code=1)
+        assert found["cluster"]["may_fail"] == 0
+        assert "`shoal scavenge`" in found["problems"][0]["do"]
+
+
 async def test_plain_http_is_a_note(node, monkeypatch):
     view = SingleNode.view
     monkeypatch.setattr(SingleNode, "view", lambda self: view(self) | {"plain_http": True})

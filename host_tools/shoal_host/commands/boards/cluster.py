@@ -31,6 +31,7 @@ from shoal_host.admin.diagnosis import (
     best_view,
     diagnose,
     https_advice,
+    margin_of,
     member_rows,
     on_jetstream,
     printed,
@@ -94,7 +95,7 @@ def status(*, target: Target, as_json: bool) -> None:
             print_json({"ok": good, "cluster": view, "boards": nodes, "findings": fields})
         else:
             print_table(_COLUMNS, member_rows(view, found))
-            click.echo(one_line(_summary(view)))
+            click.echo(one_line(_summary(view, margin_of(view, found))))
             for finding in findings:
                 to_do = f". To do: {finding.remedy}" if finding.remedy else ""
                 click.echo(one_line(f"{severity(finding)}: {finding.what}{to_do}"))
@@ -433,12 +434,10 @@ def _warning(view: View) -> list[str]:
     ]
 
 
-def _summary(view: View) -> str:
+def _summary(view: View, margin: int) -> str:
     quorum = view["quorum"]
     if not view["members"]:
         return f"cluster {view['cluster_id']} has not formed on this node"
-    # The margin is how many more voters may fail. It is negative without a quorum.
-    margin = quorum["margin"]
     may = "nothing can be written" if margin < 0 else f"{margin} may fail" if margin else "none may fail"
     return (
         f"cluster {view['cluster_id']}, leader {view['leader'] or 'none'}, term {view['term']}; "

@@ -16,7 +16,15 @@ import click
 
 from shoal.errors import ShoalError, Unavailable
 from shoal_host.admin.cluster_client import ClusterClient, View, reported_views, with_cluster
-from shoal_host.admin.diagnosis import accepts_writes, best_view, diagnose, on_jetstream, printed, release_of
+from shoal_host.admin.diagnosis import (
+    accepts_writes,
+    best_view,
+    diagnose,
+    margin_of,
+    on_jetstream,
+    printed,
+    release_of,
+)
 from shoal_host.arguments.options import Target, examples, target_options
 from shoal_host.commands.start.status_problems import find_problems, find_unchecked, listed
 from shoal_host.commands.start.status_screen import screen
@@ -72,7 +80,8 @@ def _exit_code(survey: Survey, report: dict[str, Any]) -> int:
 
 def report_of(survey: Survey) -> dict[str, Any]:
     """Return the document that --json prints."""
-    view = best_view(reported_views(survey.responses))
+    found = reported_views(survey.responses)
+    view = best_view(found)
     findings = find_problems(survey)
     problems = [printed(each) | {"kind": each.kind} for each in findings if each.level != "info"]
     name = survey.asked["node_id"]
@@ -82,7 +91,7 @@ def report_of(survey: Survey) -> dict[str, Any]:
     return {
         "ok": not problems,
         "node": {"id": name, "url": survey.url, "version": release_of(survey.asked)[0], "role": role},
-        "cluster": _cluster(view),
+        "cluster": _cluster(view, margin_of(view, found)),
         "disk": _disk(survey),
         "backup": _backup(survey),
         "store": {"name": survey.store}
@@ -95,10 +104,8 @@ def report_of(survey: Survey) -> dict[str, Any]:
     }
 
 
-def _cluster(view: View) -> dict[str, Any]:
+def _cluster(view: View, margin: int) -> dict[str, Any]:
     up = sum(member["alive"] for member in view["members"])
-    # This is how many more voters may fail. It is negative without a quorum.
-    margin = view["quorum"]["margin"]
     is_writable = view["leader"] is not None and margin >= 0
     return {
         "id": view["cluster_id"],
