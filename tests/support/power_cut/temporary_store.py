@@ -24,6 +24,8 @@ class TemporaryStore:
     def __init__(self, mark: Callable[[object], None]) -> None:
         self.states: list[tuple[int, ...] | None] = [None]
         self._mark = mark
+        self._must_outlive = 0
+        """The store is not dropped while the journal still has this entry."""
 
     async def resume(self, node: Node) -> None:
         """Takes the events that survived a power cut as the initial expected state."""
@@ -34,6 +36,8 @@ class TemporaryStore:
     async def step(self, node: Node) -> None:
         """Creates, fills or drops the store, depending on its state."""
         now, number = self.states[-1], len(self.states)
+        if now and node._journal.first_index <= self._must_outlive:
+            return
         self._mark(Requested(TEMPORARY, number, ()))
         if now is None:
             await node.create_store(TEMPORARY)
@@ -42,6 +46,8 @@ class TemporaryStore:
             events = [NewEvent("passed", number) for _ in range(EVENTS)]
             await node.store(TEMPORARY).streams.append("s", ANY_VERSION, events)
             self.states.append((number,) * EVENTS)
+            # A store's file matters only once the journal cannot rebuild it, so every second store waits for that.
+            self._must_outlive = node._journal.last_index if self.states.count(None) % 2 == 0 else 0
         else:
             await node.drop_store(TEMPORARY)
             self.states.append(None)
