@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import io
 from collections.abc import Iterable
 from datetime import datetime
@@ -20,6 +19,8 @@ class CsvWriter:
     """Collects the text of a table. With `bom`, it begins with the mark that Excel needs to read it as UTF-8."""
 
     def __init__(self, columns: Iterable[str], *, bom: bool) -> None:
+        import csv  # late, to keep an idle node small
+
         self._text = io.StringIO()
         self._text.write("\ufeff" if bom else "")
         self._table = csv.writer(self._text, lineterminator="\r\n")

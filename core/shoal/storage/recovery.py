@@ -68,7 +68,6 @@ from shoal.storage.disk.generation import (
 )
 from shoal.storage.engine.damage import describe, is_corrupt
 from shoal.storage.engine.engine import CATALOG, Engine, Settings, open_engine, remove_database
-from shoal.storage.engine.journal_mending import mend_journal
 from shoal.storage.engine.soundness import check_ends
 from shoal.storage.journal.journal import Journal, open_journal
 from shoal.storage.journal.segment import Identity
@@ -377,6 +376,8 @@ def _open_or_mend(
     try:
         return opening(may_create=False, applied=applied)
     except JournalCorrupt:
+        from shoal.storage.engine.journal_mending import mend_journal  # late, to keep a sound node small
+
         if not mend_journal(files, SegmentFiles(files, layout.data_dir / "journal"), engine_of):
             raise
     journal = opening(may_create=False)

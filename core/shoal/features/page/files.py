@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import gzip
 import re
+import zlib
 from hashlib import sha256
 from pathlib import Path
 from typing import Final
@@ -79,7 +79,7 @@ class PageFiles:
         if any(known.value == etag for known in request.if_none_match or ()):
             return web.Response(status=304, headers=headers)
         if compressed:
-            content = await asyncio.to_thread(gzip.compress, content, 6, mtime=0)
+            content = await asyncio.to_thread(zlib.compress, content, 6, wbits=31)  # 31 means gzip's format
             headers["Content-Encoding"] = "gzip"
         return web.Response(body=content, content_type=_MEDIA[file.suffix], charset="utf-8", headers=headers)
 

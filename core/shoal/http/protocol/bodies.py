@@ -7,7 +7,6 @@ bodies are decoded in a thread, one at a time.
 from __future__ import annotations
 
 import asyncio
-import gzip
 import zlib
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -250,6 +249,8 @@ def stored_bytes(size: int, events: int) -> int:
 
 def _inflate(raw: bytes, limit: int) -> bytes | None:
     """Return the inflated body, or None if it is larger than `limit`. Raises InvalidRequest."""
+    import gzip  # late, to keep an idle node small
+
     body = BytesIO()
     try:
         with gzip.GzipFile(fileobj=BytesIO(raw)) as file:
