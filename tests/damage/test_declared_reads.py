@@ -16,16 +16,17 @@ from shoal.errors import DatabaseCorrupt
 from shoal.model.delivery.selectors import Selector
 from shoal.model.machine.commands import Definition
 from shoal.model.machine.removed_positions import NOTHING_REMOVED
-from shoal.model.series.latest import StreamSearch
 from shoal.model.series.series import Fields, SeriesQuery
 from shoal.model.time.timestamps import ALWAYS
+from shoal.sensors.latest import query as latest_query
+from shoal.sensors.latest.reading import latest_values
 from shoal.storage.engine.damage import Damage
 from shoal.storage.engine.damaged_reads import read_checked
 from shoal.storage.queries import queries
 from shoal.storage.queries.growth import large_streams, sample_events
 from shoal.storage.series import series_chunks
 from shoal.store.common.beginnings import FirstEvent
-from shoal.store.common.ports import Bounds, NearLimit, Queries, Relation, ScanView, Scope
+from shoal.store.common.ports import Bounds, NearLimit, Queries, Relation, ScanView, Scope, StreamSearch
 from shoal.types import ANY_VERSION, EventFilter, NewEvent, Query, QueryItem, RetentionPolicy
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.nodes import commit, inline_dependencies, opened, run, small
@@ -120,12 +121,17 @@ REFUSING = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("name", [name for name in vars(Queries) if not name.startswith("_")])
+QUERIES = {name: getattr(queries, name) for name in vars(Queries) if not name.startswith("_")}
+QUERIES["latest"] = latest_query.latest
+
+
+@pytest.mark.parametrize("name", QUERIES)
 def test_every_query_refuses_an_altered_event_or_works_without_it(connection, name):
-    parameters = [*inspect.signature(getattr(Queries, name)).parameters][2:]
+    parameters = [*inspect.signature(getattr(Queries, name, QUERIES[name])).parameters]
+    parameters = parameters[parameters.index("connection") + 1 :]
 
     def ask(connection):
-        found = getattr(queries, name)(connection, *map(ARGUMENTS.get, parameters))
+        found = QUERIES[name](connection, *map(ARGUMENTS.get, parameters))
         if name == "causation_lookups":
             return found.placeholders(1, EVENTS, 1), [*found.related("correlation_id", "c", 1, EVENTS)]
         return [*found] if isinstance(found, Iterator) else found
@@ -181,7 +187,7 @@ def test_a_search_passes_over_an_altered_event_only_if_the_indexes_agree_with_it
 
 
 async def latest(node) -> list[tuple[list[float], str | None]]:
-    found = await node.store("main").scans.latest(["tank", "well"], Scope())
+    found = await latest_values(node.store("main"), ["tank", "well"], Scope())
     return [([field.value for field in each.fields], each.incomplete or None) for each in found]
 
 

@@ -17,11 +17,11 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from shoal.model.series.latest import StreamSearch
 from shoal.model.series.series import Fields, SeriesQuery, field_path
 from shoal.model.time.corrections import Correction
+from shoal.sensors.latest.reading import latest_values
 from shoal.store.common.pages import following
-from shoal.store.common.ports import Relation, Scope
+from shoal.store.common.ports import Relation, Scope, StreamSearch
 from shoal.testing.power_cut import scratch_root
 from shoal.types import CBOR, Event, NewEvent, timestamp
 from tests.support.fixtures.nodes import commit, opened, small
@@ -144,7 +144,7 @@ async def compare_states(store: Any, key: str, scope: Scope, events: list[Event]
 async def compare_latest(store: Any, scope: Scope, events: list[Event]) -> None:
     names = await store.scans.stream_ids(StreamSearch(), scope, 10)
     assert names == sorted({event.stream_id for event in events})
-    for found in await store.scans.latest(names, scope):
+    for found in await latest_values(store, names, scope):
         own = [event for event in events if event.stream_id == found.stream_id]
         assert (found.version, found.epoch_us) == (own[-1].version, max(event.clock_us for event in own))
 

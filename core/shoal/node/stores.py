@@ -27,7 +27,7 @@ from shoal.storage.engine.engine import Engine
 from shoal.storage.engine.readers import DamageReports, StoreReaders
 from shoal.storage.engine.writer import Writer
 from shoal.storage.queries import queries
-from shoal.storage.series.summaries import StoreSummaries
+from shoal.storage.series.summaries import StoreCache, StoreSummaries
 from shoal.storage.series.summaries_db import SummariesDb
 from shoal.storage.tables.descent import shared_through
 from shoal.storage.tables.oversized import storable
@@ -75,7 +75,7 @@ class Stores:
         self._reader_worker = reader_worker
         self._summaries_db = summaries_db
         self._summaries_worker = summaries_worker
-        self._summaries: dict[str, StoreSummaries] = {}
+        self._caches: dict[str, StoreCache] = {}
         self._ids = ids
         self._clock = clock
         self._clock_state = clock_state
@@ -204,7 +204,7 @@ class Stores:
             context = self._contexts.pop(name)
             readers = self._readers.pop(name)
             context.close(dropped=True)
-            self._summaries.pop(name).close()
+            self._caches.pop(name).close()
             # All stores share one cache file, which has values from the dropped store. So the whole file goes.
             self.discard_summaries()
             self._run(self._end(self._open.pop(name), readers))
@@ -283,16 +283,16 @@ class Stores:
         )
         self._readers[name] = readers
         self._contexts[name] = context
-        self._summaries[name] = StoreSummaries(
-            self._summaries_db,
-            self._summaries_worker,
+        cache = self._caches[name] = StoreCache(self._summaries_db, self._summaries_worker, readers)
+        summaries = StoreSummaries(
+            cache,
             readers,
             history=context.history,
             head=lambda: context.memory.state.position,
             failures=self._failures,
             timeout_ms=settings.timeout_ms,
         )
-        self._open[name] = LocalStore(context, self._summaries[name])
+        self._open[name] = LocalStore(context, summaries, cache)
         self._served.set()
         telemetry.emit(
             telemetry.STORE_STARTED,
@@ -331,8 +331,8 @@ class Stores:
         self._served.set()
         for context in self._contexts.values():
             context.close()
-        for summaries in self._summaries.values():
-            summaries.close()
+        for cache in self._caches.values():
+            cache.close()
 
 
 def _nothing() -> None:

@@ -1,4 +1,5 @@
-"""What a stream's readings mean: its title, and the labels, units and order of its fields.
+"""What the page and the alarms know about sensors: their latest values and paces, and their titles, labels and units.
 
-The topics of vendors and the well-known names of fields belong here. The store works without this package.
+The topics of vendors, the well-known names of fields and all guesses about sensors belong here. The core never imports
+this package.
 """

@@ -24,9 +24,9 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from shoal.model.series.latest import LatestField
 from shoal.model.series.series import field_path
 from shoal.sensors import well_known as table
+from shoal.sensors.latest.fields import LatestField
 from shoal.sensors.lorawan import sensors_own_path
 from shoal.sensors.topics import Topic, last_name, readable
 from shoal.sensors.well_known import Known

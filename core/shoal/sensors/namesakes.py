@@ -14,11 +14,10 @@ from weakref import WeakKeyDictionary
 from shoal.base.text import shared_length
 from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.descriptions.types import Override, StreamDescription
-from shoal.model.series.latest import StreamSearch
 from shoal.sensors.home_assistant import completed
 from shoal.sensors.shown import ShownStream, heading
 from shoal.sensors.topics import ENTITY
-from shoal.store.common.ports import Scope
+from shoal.store.common.ports import Scope, StreamSearch
 from shoal.store.local import LocalStore
 
 MAX_STREAMS: Final = 10_000

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.machine.retention_policies import share_streams
-from shoal.model.series.latest import StreamSearch
 from shoal.sensors.shown import heading
+from shoal.store.common.ports import StreamSearch
 
 
 def matches(index: DescriptionIndex, stream_id: str, text: str) -> bool:

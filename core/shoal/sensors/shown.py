@@ -23,10 +23,10 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict, replace
 
 from shoal.model.descriptions.types import FieldDescription, FieldOverride, Override, StreamDescription
-from shoal.model.series.latest import Kind, LatestField, LatestStream
 from shoal.model.series.series import field_path
 from shoal.sensors import well_known as table
 from shoal.sensors.guesses import BARE, UNNAMED, Guess, Surroundings, guess, hazard_named
+from shoal.sensors.latest.fields import Kind, LatestField, LatestStream
 from shoal.sensors.silence import silence
 from shoal.sensors.states import states_of, stored_text
 from shoal.sensors.topics import Entity, Topic, entity_of, last_name, readable, series_names, topic_of

@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec import UNSET
 
-from shoal.model.series.latest import LatestField
+from shoal.sensors.latest.fields import LatestField
 
 _MISSED_READINGS: Final = 3.5
 """A field is silent after this many of its usual intervals. One that is known to be lossy gets `_MISSED_PACKETS`."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from shoal.model.descriptions.types import FieldDescription
-from shoal.model.series.latest import LatestField
+from shoal.sensors.latest.fields import LatestField
 from shoal.sensors.well_known import Known
 
 _BINARY: Final = (("true", "false"), ("1", "0"), ("ON", "OFF"), ("on", "off"))

@@ -7,7 +7,7 @@ from itertools import accumulate
 import pytest
 
 from shoal.model.descriptions.overrides import OverrideChange
-from shoal.sensors.latest import read_latest
+from shoal.sensors.latest.reading import read_latest
 from shoal.store.common.ports import Scope
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent

@@ -12,11 +12,13 @@ from typing import Any
 import apsw
 import pytest
 
-from shoal.model.series.field_index import FieldIndex, Sample, outlines, shape_of
 from shoal.model.series.series import Fields, SeriesQuery
-from shoal.storage.series import field_index, series_chunks, summaries
+from shoal.sensors.latest import indexing
+from shoal.sensors.latest.field_index import FieldIndex, Sample, outlines, shape_of
+from shoal.sensors.latest.index_cache import INDEXING, cached_indexes
+from shoal.sensors.latest.reading import latest_values
+from shoal.storage.series import series_chunks, summaries
 from shoal.store.common.ports import Scope
-from shoal.store.series.scans import _stored_view
 from shoal.types import ANY_VERSION, NewEvent, StreamWrite
 from tests.support.fixtures.nodes import commit, opened, small
 from tests.support.series_oracle import number_at
@@ -80,17 +82,17 @@ def test_outlines_ignore_only_the_digits_that_cannot_change_a_field(
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 async def test_the_field_indexes_equal_those_of_all_events(tmp_path: Path, seed: int, monkeypatch) -> None:
-    monkeypatch.setattr(field_index, "STEP_EVENTS", 4)
-    monkeypatch.setattr(field_index, "SCAN_EVENTS", 30)
+    monkeypatch.setattr(indexing, "STEP_EVENTS", 4)
+    monkeypatch.setattr(indexing, "SCAN_EVENTS", 30)
     random = Random(seed)
     async with opened(small(tmp_path)) as node:
-        store, cache = node.store("main"), node._stores._summaries["main"]
+        store = node.store("main")
         for rounds in (range(80), range(80, 100)):
             await fill(node, random, rounds)
             for names in (NAMES[:1], NAMES):
-                await store.scans.latest(names, Scope())
-            await cache._indexing
-            found = await cache.fields(lambda: _stored_view(store._context, Scope()), NAMES)
+                await latest_values(store, names, Scope())
+            await store.scans.cache.wait(INDEXING)
+            found = await cached_indexes(store, NAMES)
             for name in NAMES:
                 wanted = FieldIndex()
                 wanted.add(
@@ -154,5 +156,5 @@ async def test_a_damaged_neighbour_spoils_no_other_stream(tmp_path: Path, monkey
         for name in NAMES[:-1]:
             found = await scans.series(SeriesQuery(None, name, Fields(("m",)), None, None, 1), Scope())
             assert [each.events for each in found.points.values()] == [30]
-        found = await scans.latest(NAMES, Scope())
+        found = await latest_values(node.store("main"), NAMES, Scope())
         assert [each.incomplete or None for each in found] == [None] * 5 + ["damaged"]

@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
-from shoal.model.series.latest import LatestStream
 from shoal.node.node import Node
-from shoal.storage.series import latest
+from shoal.sensors.latest import query
+from shoal.sensors.latest.fields import LatestStream
+from shoal.sensors.latest.reading import latest_values
 from shoal.store.common.ports import Scope
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.nodes import commit, opened, small
@@ -26,7 +27,7 @@ async def record(node: Node, seconds: Iterable[int], stream: str = "s") -> None:
 
 
 async def newest(node: Node) -> LatestStream:
-    (found,) = await node.store("main").scans.latest(["s"], Scope())
+    (found,) = await latest_values(node.store("main"), ["s"], Scope())
     return found
 
 
@@ -66,7 +67,7 @@ async def test_a_removed_event_is_not_the_latest(tmp_path: Path) -> None:
 async def test_the_search_skips_old_blocks_and_says_when_it_reaches_its_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, interleaved: bool
 ) -> None:
-    monkeypatch.setattr(latest, "SEARCHED_EVENTS", 0)
+    monkeypatch.setattr(query, "SEARCHED_EVENTS", 0)
     async with opened(small(tmp_path)) as node:
         await record(node, [NEWEST])
         for start in range(0, 4_000, 1_000):

@@ -10,12 +10,15 @@ from typing import Any
 import aiohttp
 import pytest
 
-from shoal.model.series.latest import LatestStream
+import shoal
 from shoal.model.time.corrections import Correction
 from shoal.node import erasure
 from shoal.node.node import Node
+from shoal.sensors.latest import index_cache, indexing
+from shoal.sensors.latest.fields import LatestStream
+from shoal.sensors.latest.index_cache import INDEXING
+from shoal.sensors.latest.reading import latest_values
 from shoal.server.shoald import Shoald
-from shoal.storage.series import field_index
 from shoal.store.common.ports import Scope
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
@@ -23,6 +26,7 @@ from shoal.types import ANY_VERSION, NewEvent
 from tests.support.erasure import erased
 from tests.support.fixtures.http_node import HttpNode, configured
 from tests.support.fixtures.nodes import commit, opened, small
+from tests.support.waiting import eventually
 
 PAST_US = 1_600_000_000_000_000
 FUTURE_US = 2_200_000_000_000_000
@@ -34,7 +38,7 @@ async def record(node: Node, *data: Any, at: int | None = None) -> None:
 
 
 async def newest(node: Node) -> LatestStream:
-    (found,) = await node.store("main").scans.latest(["s"], Scope())
+    (found,) = await latest_values(node.store("main"), ["s"], Scope())
     return found
 
 
@@ -45,14 +49,14 @@ def values(stream: LatestStream) -> dict[str, Any]:
 async def test_a_rare_field_is_found_in_the_background_and_at_once_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(field_index, "STEP_EVENTS", 2)
+    monkeypatch.setattr(indexing, "STEP_EVENTS", 2)
     wanted = {"celsius": 20, "battery": 80, "door": "open"}
     async with opened(small(tmp_path)) as node:
         await record(node, {"battery": 81}, {"battery": 80, "door": "open"}, *[{"celsius": 20}] * 400)
         await commit(node)
         found = await newest(node)
         assert (values(found), found.incomplete) == ({"celsius": 20}, "indexing")
-        await asyncio.wait_for(node._stores._summaries["main"]._indexing, 60)
+        await asyncio.wait_for(node.store("main").scans.cache.wait(INDEXING), 60)
     async with opened(small(tmp_path)) as node:
         found = await newest(node)
         assert values(found) == wanted
@@ -63,7 +67,7 @@ async def test_a_store_without_a_cache_finds_rare_fields_too() -> None:
     async with MemoryStore("main", FakeClock()) as store:
         events = [NewEvent("t", {"rare": 1}), *[NewEvent("t", {"n": 2})] * 50]
         await store.streams.append("s", ANY_VERSION, events)
-        (found,) = await store.scans.latest(["s"], Scope())
+        (found,) = await latest_values(store, ["s"], Scope())
     assert values(found) == {"rare": 1, "n": 2}
 
 
@@ -125,6 +129,54 @@ async def test_an_erasure_removes_the_cached_values(tmp_path: Path, monkeypatch:
         await node.store("main").streams.delete("s", hard=True)
         await erased(node)
         assert not [*tmp_path.rglob("summaries/*")]
+
+
+async def cache_a_rare_field(directory: Path) -> None:
+    async with opened(small(directory)) as node:
+        await record(node, {"rare": 1}, *[{"n": 0}] * 50)
+        await commit(node)
+        assert values(await newest(node)) == {"rare": 1, "n": 0}
+    assert [*directory.rglob("summaries/*")]
+
+
+@pytest.mark.parametrize("change", ["scavenge", "delete"])
+async def test_what_an_embedded_store_removes_is_not_served_from_a_nodes_cache(
+    tmp_path: Path, change: str
+) -> None:
+    await cache_a_rare_field(tmp_path)
+    async with shoal.open(data_dir=tmp_path) as store:
+        if change == "scavenge":
+            await store.streams.scavenge("s", keep_versions=50, require_snapshot=False)
+        else:
+            await store.streams.delete("s")
+        await store.streams.append("s", ANY_VERSION, [NewEvent("t", {"n": 2})] * 60)
+    async with opened(small(tmp_path)) as node:
+        assert values(await newest(node)) == {"n": 2}
+
+
+async def test_an_embedded_store_erases_what_a_node_has_cached(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(erasure, "GATHER_S", 0.01)
+    await cache_a_rare_field(tmp_path)
+    async with shoal.open(data_dir=tmp_path) as store:
+        await store.streams.delete("s", hard=True)
+        await eventually(lambda: not [*tmp_path.rglob("summaries/*")])
+
+
+async def test_closing_the_node_stops_indexing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(indexing, "STEP_EVENTS", 2)
+    monkeypatch.setattr(index_cache, "BACKGROUND_STEPS", 0)  # so that the work never ends by itself
+    async with opened(small(tmp_path)) as node:
+        await record(node, *[{"celsius": 20}] * 400)
+        await commit(node)
+        assert (await newest(node)).incomplete == "indexing"
+        cache = node.store("main").scans.cache
+    await asyncio.wait_for(cache.wait(INDEXING), 10)
+    assert cache._jobs[INDEXING].cancelled()
+    assert INDEXING not in caplog.text
 
 
 @pytest.mark.slow

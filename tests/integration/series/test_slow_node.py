@@ -10,6 +10,8 @@ import pytest
 
 from shoal import ANY_VERSION, NewEvent
 from shoal.model.series.series import Fields, SeriesQuery
+from shoal.sensors.latest import index_cache, reading
+from shoal.sensors.latest.reading import latest_values
 from shoal.storage.queries import queries
 from shoal.storage.series import series_candidates, summaries
 from shoal.store.common.ports import Scope
@@ -66,15 +68,15 @@ async def test_first_series_are_samples_and_a_later_one_is_exact(node, monkeypat
 
 async def test_the_latest_values_do_not_wait_for_a_slow_index(node, monkeypatch):
     store = node.store("main")
-    slow_down(store, monkeypatch, (summaries, "_index"))
-    fields = store.scans._summaries.fields
+    slow_down(store, monkeypatch, (index_cache, "_update"))
+    cached_indexes = index_cache.cached_indexes
 
-    async def fields_in_a_hurry(*arguments):
+    async def indexes_in_a_hurry(*arguments):
         try:
-            return await fields(*arguments)
+            return await cached_indexes(*arguments)
         finally:  # The read of the newest events is not slowed, and must not fail on a busy machine.
             monkeypatch.setattr(store._context.reader, "_timeout_ms", 5_000)
 
-    monkeypatch.setattr(store.scans._summaries, "fields", fields_in_a_hurry)
-    (stream,) = await store.scans.latest(["a"], Scope())
+    monkeypatch.setattr(reading, "cached_indexes", indexes_in_a_hurry)
+    (stream,) = await latest_values(store, ["a"], Scope())
     assert [each.value for each in stream.fields] == [EVENTS - 1]

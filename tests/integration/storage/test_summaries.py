@@ -58,9 +58,12 @@ async def ask(node: Any, query: SeriesQuery = ALL) -> Series:
     return await node.store("main").scans.series(query, Scope())
 
 
+def building(node: Any) -> asyncio.Task[None] | None:
+    return node._stores._caches["main"]._jobs.get(summaries._BUILDING)
+
+
 async def built(node: Any) -> None:
-    task = node._stores._summaries["main"]._building
-    if task is not None:
+    if task := building(node):
         await task
 
 
@@ -282,6 +285,6 @@ async def test_closing_the_node_stops_building(tmp_path, monkeypatch, caplog, ch
         await fill(node)
         await ask(node)
     await asyncio.sleep(0)
-    assert node._stores._summaries["main"]._building.cancelled()
+    assert building(node).cancelled()
     assert len(chunks_read) < COUNT
     assert "summaries" not in caplog.text

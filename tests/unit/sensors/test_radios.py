@@ -8,9 +8,9 @@ from itertools import accumulate
 import pytest
 
 from shoal.model.descriptions.types import Override, StreamDescription
-from shoal.model.series.field_index import FieldIndex, Sample
-from shoal.model.series.latest import LatestStream, latest_fields
-from shoal.model.series.radio import packets_to_judge
+from shoal.sensors.latest.field_index import FieldIndex, Sample
+from shoal.sensors.latest.fields import LatestStream, latest_fields
+from shoal.sensors.latest.radio import packets_to_judge
 from shoal.sensors.shown import shown
 
 HOUR, DAY = 3_600, 86_400

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.descriptions.types import FieldDescription, Override, StreamDescription
-from shoal.model.series.field_index import FieldIndex, Sample
-from shoal.model.series.latest import LatestStream, latest_fields
+from shoal.sensors.latest.field_index import FieldIndex, Sample
+from shoal.sensors.latest.fields import LatestStream, latest_fields
 from shoal.sensors.shown import ShownStream, heading, needed_fields, shortened, shown
 
 Z2M = "home/zigbee2mqtt/sensor"

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from shoal.model.descriptions.types import Override, StreamDescription
-from shoal.model.series.field_index import FieldIndex, Sample
-from shoal.model.series.latest import LatestStream, latest_fields
+from shoal.sensors.latest.field_index import FieldIndex, Sample
+from shoal.sensors.latest.fields import LatestStream, latest_fields
 from shoal.sensors.shown import shown
 
 DAY = 86_400

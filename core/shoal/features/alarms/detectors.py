@@ -15,10 +15,10 @@ from shoal.errors import InvalidRequest
 from shoal.features.alarms.rules import TEXT_CHARACTERS, ValueCondition
 from shoal.features.alarms.wording import Wording, judge
 from shoal.model.descriptions.types import Override, StreamDescription
-from shoal.model.series.field_index import LEAVES
-from shoal.model.series.latest import is_fault
 from shoal.model.series.series import FieldPath, field_name, field_path, interpretations, leaves, number_in
 from shoal.sensors.guesses import UNNAMED
+from shoal.sensors.latest.field_index import LEAVES
+from shoal.sensors.latest.fields import is_fault
 from shoal.sensors.shown import ShownField, shown_value
 from shoal.sensors.states import stored_text
 from shoal.sensors.well_known import Hazard

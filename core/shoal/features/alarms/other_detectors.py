@@ -37,10 +37,10 @@ from shoal.features.alarms.value_doubts import Unreadable
 from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.descriptions.types import StreamDescription
 from shoal.model.encoding.names import DEVICE_REPORTS
-from shoal.model.series.field_index import LEAVES
-from shoal.model.series.latest import is_fault
 from shoal.model.series.series import field_path
 from shoal.sensors.home_assistant import described_by
+from shoal.sensors.latest.field_index import LEAVES
+from shoal.sensors.latest.fields import is_fault
 from shoal.sensors.namesakes import namesakes_of
 from shoal.sensors.shown import ShownField, shown_value
 from shoal.sensors.states import stored_text

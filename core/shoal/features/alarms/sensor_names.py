@@ -10,8 +10,8 @@ from itertools import groupby, islice
 from typing import Any, Final
 
 from shoal.features.alarms.rules import TEXT_CHARACTERS
-from shoal.model.series.field_index import LEAVES
 from shoal.model.series.series import FieldPath, is_index
+from shoal.sensors.latest.field_index import LEAVES
 
 Names = dict[FieldPath, str]
 """The names in one event, by their paths. A `*` stands for the place of the watched item in its list."""

@@ -47,12 +47,12 @@ from shoal.features.alarms.views import Sensors
 from shoal.features.alarms.wording import Wording
 from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.descriptions.types import StreamDescription
-from shoal.model.series.latest import is_fault, is_unusable
 from shoal.model.series.series import field_path, number_in
 from shoal.model.series.sieve import Sieve
 from shoal.sensors.guesses import is_quantity
 from shoal.sensors.home_assistant import described_by
-from shoal.sensors.latest import read_latest
+from shoal.sensors.latest.fields import is_fault, is_unusable
+from shoal.sensors.latest.reading import read_latest
 from shoal.sensors.namesakes import namesakes_of
 from shoal.sensors.shown import ShownField, ShownStream, heading, shown_value
 from shoal.sensors.silence import SHORTEST_US, silence

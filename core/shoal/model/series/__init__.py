@@ -1,1 +1,1 @@
-"""The rules of time series, roll-ups and latest values. `shoal.storage.series` reads the values that they work on."""
+"""The rules of time series and roll-ups. `shoal.storage.series` reads the values that they work on."""

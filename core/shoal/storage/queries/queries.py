@@ -40,6 +40,7 @@ from shoal.storage.queries.retention import (
     near_limits,
 )
 from shoal.storage.queries.snapshots import covering_snapshot, snapshot_sizes, snapshots, starts
+from shoal.storage.queries.stream_search import stream_ids
 from shoal.storage.queries.streams import (
     head,
     head_and_rows,
@@ -48,7 +49,6 @@ from shoal.storage.queries.streams import (
     stream_rows_within,
     streams,
 )
-from shoal.storage.series.latest import latest, stream_ids
 from shoal.storage.series.roll_ups import roll_up_page, with_roll_ups
 from shoal.storage.series.series import series
 from shoal.storage.tables.sizes_db import surplus
@@ -82,7 +82,6 @@ __all__ = [
     "last_beyond",
     "last_event_us",
     "last_ids",
-    "latest",
     "matching_positions",
     "may_have_snapshot",
     "misdated_streams",

@@ -1,8 +1,7 @@
 """Computes long time series from cached summaries (such as minimum, maximum and sum) of groups of events.
 
 Summaries are built on demand, and appends never update them. Each request first deletes the outdated summaries, and
-then reads the events that no summary covers. All work runs in short steps on a dedicated thread. The field indexes
-of streams, which serve their latest values, are cached in the same way.
+then reads the events that no summary covers. All work runs in short steps on a dedicated thread.
 
 A series is cached as *chunks*, each of which has the values and summaries of one range of positions. A *gap* is a range
 that the query needs and no chunk covers. One step (the function `_step`) does this:
@@ -20,8 +19,6 @@ gets None, and the rest are taken in the background.
 #
 # - A *view* fixes what a step reads: SQLite up to the position `base`, and then the `tail` of events in memory.
 # - A *turn* comes from the store's limit on concurrent scans. Taking one for each step lets other requests in between.
-# - A *field index* has the newest few values of each field of a stream. The *cost* of updating it is the number of
-#   events that were read, plus the KiB that were decoded.
 
 from __future__ import annotations
 
@@ -30,11 +27,11 @@ import json
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from hashlib import sha256
-from itertools import chain, islice
+from itertools import chain
 from typing import Any, Final, NamedTuple, Protocol
 
 import apsw
@@ -43,18 +40,12 @@ from shoal.base.jobs import Failures
 from shoal.base.timeouts import SERIES_STEP_MS
 from shoal.errors import DatabaseCorrupt, Timeout
 from shoal.model.series.blocks import Values
-from shoal.model.series.field_index import FieldIndex, Indexed
 from shoal.model.series.series import Series, SeriesQuery, interpretations
 from shoal.model.series.timeline import Cached
 from shoal.model.time.corrections import decode_corrections
 from shoal.model.time.timestamps import ALWAYS, Span, happened
 from shoal.storage.disk.workers import Submits, Worker
-from shoal.storage.extents import (
-    of_series,
-    only_sound,
-    reads,
-)
-from shoal.storage.series import field_index
+from shoal.storage.extents import of_series, reads
 from shoal.storage.series.companions import companions
 from shoal.storage.series.past_changes import chain_at, changes, position_from
 from shoal.storage.series.series import tail_values
@@ -79,17 +70,10 @@ Streams share pages, so reading a few streams one by one already reads as much a
 """
 ALONE_S: Final = 300
 WAITING_SERIES: Final = 256
-WAITING_STREAMS: Final = 1_024
-SAVED_COST: Final = 32
-"""A field index is saved only once updating it costs this much, so that a refresh rarely writes to disk."""
-INDEXED_TOGETHER: Final = 200
-BACKGROUND_STEPS: Final = 12
-"""How many steps of field indexes are built in the background before requests get their turn."""
 BUSY_PAUSE: Final = 4
 """While appends arrive, the summary builder sleeps after each step for the step's duration times this factor."""
 
 _BUILDING: Final = "building the summaries of a series"
-_INDEXING: Final = "indexing the fields of a stream"
 _log = logging.getLogger(__name__)
 
 
@@ -121,18 +105,55 @@ class _Job(NamedTuple):
     timeout_ms: int
 
 
+class StoreCache:
+    """One store's use of the node's file of summaries. Implements `shoal.store.series.scans.Cache`.
+
+    Only the single thread of `worker` uses `db`.
+    """
+
+    def __init__(self, db: SummariesDb, worker: Worker, readers: WorkerReader) -> None:
+        self._db = db
+        self._worker = worker
+        self._readers = readers
+        self._jobs: dict[str, asyncio.Task[None]] = {}
+        self._is_closed = False
+
+    async def run(
+        self, query: Callable[[Any, SummariesDb, *Ts], T], *arguments: *Ts, min_timeout_ms: int = 0
+    ) -> T:
+        """Run `query` on the file's thread, with a connection to the store, the file and `arguments`."""
+        return await self._readers.run_briefly(
+            self._worker, None, query, self._db, *arguments, min_timeout_ms=min_timeout_ms
+        )
+
+    def start(self, job: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run `work` in the background until it ends or the store is closed, unless `job` is running already."""
+        if not self._is_closed and (job not in self._jobs or self._jobs[job].done()):
+            self._jobs[job] = asyncio.create_task(work())
+
+    async def wait(self, job: str) -> None:
+        """Wait until `job` is not running."""
+        if job in self._jobs:
+            await asyncio.wait([self._jobs[job]])  # Unlike `await`, this does not pass on a cancellation.
+
+    def close(self) -> None:
+        """Stop all work in the background."""
+        self._is_closed = True
+        for task in self._jobs.values():
+            task.cancel()
+
+
 class StoreSummaries:
     """The precomputed summaries that speed up one store's time series queries.
 
-    Implements `shoal.store.series.scans.Summaries`. Only the single thread of `worker` uses `db`. `history` returns
-    the store's history id, which changes on a restore. `head` returns the position of the store's last event.
+    Implements `shoal.store.series.scans.Summaries`. `history` returns the store's history id, which changes on a
+    restore. `head` returns the position of the store's last event.
     """
 
     def __init__(
         self,
-        db: SummariesDb,
-        worker: Worker,
-        readers: WorkerReader,
+        cache: StoreCache,
+        readers: Reader,
         *,
         history: Callable[[], str],
         head: Callable[[], int],
@@ -140,8 +161,7 @@ class StoreSummaries:
         failures: Failures,
     ) -> None:
         self._failures = failures
-        self._db = db
-        self._worker = worker
+        self._cache = cache
         self._readers = readers
         self._history = history
         self._head = head
@@ -149,12 +169,9 @@ class StoreSummaries:
         self._waiting: dict[bytes, tuple[Callable[[], ScanView], SeriesQuery]] = {}
         self._completed: deque[bytes] = deque(maxlen=WAITING_SERIES)
         """The latest series whose summaries the background has completed."""
-        self._building: asyncio.Task[None] | None = None
         self._built_at: dict[str, float] = {}
         """When a chunk was last built for each of the latest few streams (see `ALONE_STREAMS`)."""
-        self._unindexed: dict[str, Callable[[], ScanView]] = {}
-        self._indexing: asyncio.Task[None] | None = None
-        self._is_closed = self._logged_full = False
+        self._logged_full = False
 
     async def series(
         self,
@@ -196,10 +213,9 @@ class StoreSummaries:
                     deadline = 0
                 except Timeout:
                     break
-        if len(self._waiting) < WAITING_SERIES and not self._is_closed:
+        if len(self._waiting) < WAITING_SERIES:
             self._waiting[key] = view, query
-            if self._building is None or self._building.done():
-                self._building = asyncio.create_task(self._build())
+            self._cache.start(_BUILDING, self._build)
         return None
 
     def _is_one_of_many(self, query: SeriesQuery) -> bool:
@@ -209,8 +225,7 @@ class StoreSummaries:
 
     async def wait_built(self) -> None:
         """Wait until the summaries that are being built are complete, or their build has stopped."""
-        if self._building is not None:
-            await asyncio.wait([self._building])  # Unlike `await`, this does not pass on a cancellation.
+        await self._cache.wait(_BUILDING)
 
     async def _build(self) -> None:
         """Build the summaries of the waiting series in round-robin steps, so that no series starves the others."""
@@ -233,63 +248,6 @@ class StoreSummaries:
             except Exception as error:  # noqa: BLE001 - the next request for this series tries again
                 self._failures.report(_BUILDING, error)
 
-    async def fields(self, view: Callable[[], ScanView], names: Sequence[str]) -> dict[str, Indexed]:
-        """Return the field indexes of streams. Those that are incomplete are finished in the background."""
-        # A request does not wait for the work that the background is already doing.
-        steps = 1 if self._unindexed.keys() & names else field_index.REQUEST_STEPS
-        try:
-            indexes = await self._index(view(), names, steps)
-        except SummariesLostError:
-            return {}
-        except Timeout:  # The node is slow, or the thread is building a summary.
-            indexes = {name: Indexed(FieldIndex(), 0, is_complete=False) for name in names}
-        for name, each in indexes.items():
-            if not each.is_complete and len(self._unindexed) < WAITING_STREAMS:
-                self._unindexed[name] = view
-        if self._unindexed and not self._is_closed and (self._indexing is None or self._indexing.done()):
-            self._indexing = asyncio.create_task(self._finish_indexes())
-        return indexes
-
-    async def _finish_indexes(self) -> None:
-        together = INDEXED_TOGETHER
-        while self._unindexed:
-            names = [*islice(self._unindexed, together)]
-            began = time.monotonic()
-            head = self._head()
-            try:
-                for name, each in (
-                    await self._index(self._unindexed[names[0]](), names, BACKGROUND_STEPS, SERIES_STEP_MS)
-                ).items():
-                    if each.is_complete:
-                        del self._unindexed[name]
-            except SummariesLostError:
-                self._unindexed.clear()  # already logged; the next request tries again
-            except Exception as error:  # noqa: BLE001 - the next request for this stream tries again
-                if not isinstance(error, DatabaseCorrupt):  # damage is a finding of its own
-                    self._failures.report(_INDEXING, error)
-                if len(names) == 1:
-                    del self._unindexed[names[0]]
-                together = 1  # so that one bad stream does not stop the others
-            if self._head() != head:
-                await asyncio.sleep(BUSY_PAUSE * (time.monotonic() - began))
-
-    async def _index(
-        self, view: ScanView, names: Sequence[str], steps: int, min_timeout_ms: int = 0
-    ) -> dict[str, Indexed]:
-        keys = {name: sha256(json.dumps([self._history(), name]).encode()).hexdigest() for name in names}
-        found = await self._readers.run_briefly(
-            self._worker, None, _index, self._db, keys, view, steps, min_timeout_ms=min_timeout_ms
-        )
-        if all(each.is_complete for each in found.values()):
-            self._failures.clear(_INDEXING)
-        return found
-
-    def close(self) -> None:
-        """Stop building."""
-        self._is_closed = True
-        for task in filter(None, (self._building, self._indexing)):
-            task.cancel()
-
     async def _step(
         self, view: ScanView, query: SeriesQuery, min_timeout_ms: int, *, neighbours: bool
     ) -> Series | None:
@@ -301,9 +259,7 @@ class StoreSummaries:
         timeout_ms = max(self._timeout_ms, min_timeout_ms)
         job = _Job(view, query, partial(_key, self._history(), view.scope), neighbours, timeout_ms)
         try:
-            found, has_built = await self._readers.run_briefly(
-                self._worker, None, _step, self._db, job, min_timeout_ms=timeout_ms
-            )
+            found, has_built = await self._cache.run(_step, job, min_timeout_ms=timeout_ms)
         except _SummariesFullError:
             if not self._logged_full:
                 _log.warning(
@@ -335,27 +291,6 @@ def _key(history: str, scope: Scope, query: SeriesQuery) -> bytes:
     """
     fields = [interpretations(each) if isinstance(each, tuple) else each for each in query.fields]
     return sha256(json.dumps([history, query.event_type, query.stream_id, fields, scope]).encode()).digest()
-
-
-@reads(only_sound)
-def _index(
-    connection: apsw.Connection, db: SummariesDb, keys: dict[str, str], view: ScanView, steps: int
-) -> dict[str, Indexed]:
-    """Update the cached field indexes of the streams in `keys`, which maps their ids to their keys in the cache."""
-    db.prepare()
-    cached = db.field_indexes(keys.values())
-    firsts = {key: index.first for key, index in cached.items()}
-    found = field_index.update(connection, view, {name: cached.get(key) for name, key in keys.items()}, steps)
-    changed = {
-        keys[name]: index
-        for name, (index, cost, is_complete) in found.items()
-        if cost >= SAVED_COST
-        or (cost and not is_complete)
-        or firsts.get(keys[name], index.first) != index.first  # values of removed events leave the cache
-    }
-    if changed:
-        db.save_field_indexes(changed)
-    return found
 
 
 @reads(lambda found, _db, job: of_series(found, job.view, job.query))

@@ -1,8 +1,8 @@
 """The file in which a node caches values of time series for fast queries. It can always be rebuilt.
 
 A series is stored as chunks, each of which covers a range of positions. A chunk's values are sorted by time and split
-into blocks (shoal.model.series.blocks). The file also holds the field indexes of streams. Use it from one thread at a
-time.
+into blocks (shoal.model.series.blocks). The file also holds *entries*, which code above the core has derived from
+events. Use it from one thread at a time.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import logging
 import zlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -20,10 +20,10 @@ import msgspec
 
 from shoal.base.clock import Clock
 from shoal.model.series.blocks import Blocks, Values
-from shoal.model.series.field_index import FieldIndex
 from shoal.model.time.timestamps import Span
 from shoal.storage.disk.files import Files
 from shoal.storage.tables.database import open_connection
+from shoal.store.common.ports import T
 
 FILE_BYTES: Final = 256 * 1024 * 1024
 MEMORY_BYTES: Final = 16 * 1024 * 1024
@@ -345,32 +345,29 @@ class SummariesDb:
             series,
         )
 
-    # -- field indexes ---------------------------------------------------------------------------
+    # -- entries ---------------------------------------------------------------------------------
 
-    def field_indexes(self, keys: Iterable[str]) -> dict[str, FieldIndex]:
-        """Return those of the field indexes with the given keys that are cached."""
+    def entries(self, keys: Iterable[str], decode: Callable[[bytes], T]) -> dict[str, T]:
+        """Return those of the entries with the given keys that are cached. `decode` gets their MessagePack."""
         # The result is one JSON value, because each row would acquire the GIL again. JSON needs the blobs in hex.
         sql = "SELECT json_group_object(key, hex(data)) FROM field_index WHERE key IN (SELECT value FROM json_each(?))"
         found = json.loads(self._rows(sql, json.dumps([*keys]))[0][0])
         with self._guarded():
-            return {key: _decode_index(zlib.decompress(bytes.fromhex(data))) for key, data in found.items()}
+            return {key: decode(zlib.decompress(bytes.fromhex(data))) for key, data in found.items()}
 
-    def save_field_indexes(self, indexes: Mapping[str, FieldIndex]) -> None:
-        """Store field indexes by key. Beyond a quarter of the size limit, the oldest of the others are evicted."""
+    def save_entries(self, entries: Mapping[str, msgspec.Struct]) -> None:
+        """Store entries by key. Beyond a quarter of the size limit, the oldest of the others are evicted."""
         self._rows(
             # A replaced row gets a new id, so ids give the order of saving. The key counts twice, for its index.
             "BEGIN; REPLACE INTO field_index SELECT NULL, key, unhex(value) FROM json_each(?); "
             "DELETE FROM field_index WHERE id IN (SELECT id FROM ("
             "SELECT id, sum(length(data) + 2 * length(key)) OVER (ORDER BY id DESC) AS bytes FROM field_index"
             ") WHERE bytes > ? AND id <= (SELECT max(id) FROM field_index) - ?); COMMIT",
-            json.dumps({key: _packed(index).hex() for key, index in indexes.items()}),
+            json.dumps({key: _packed(entry).hex() for key, entry in entries.items()}),
             self._limit_bytes // 4,
-            len(indexes),
+            len(entries),
         )
 
 
-_decode_index: Final = msgspec.msgpack.Decoder(FieldIndex).decode
-
-
-def _packed(value: Sequence[Any] | dict[str, int] | FieldIndex) -> bytes:
+def _packed(value: Sequence[Any] | dict[str, int] | msgspec.Struct) -> bytes:
     return zlib.compress(msgspec.msgpack.encode(value), 1)

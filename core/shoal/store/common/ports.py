@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple, Protocol, TypeVar, TypeVarTuple
 
@@ -19,8 +19,6 @@ from shoal.model.machine.removed_positions import NOTHING_REMOVED, Removed
 from shoal.model.machine.roll_ups import PendingRollUps
 from shoal.model.machine.stored_ids import StoredId
 from shoal.model.rows import Row
-from shoal.model.series.field_index import Indexed
-from shoal.model.series.latest import LatestStream, StreamSearch
 from shoal.model.series.series import Series, SeriesQuery
 from shoal.model.time.timestamps import Span
 from shoal.raft.log import Configuration
@@ -206,6 +204,23 @@ class ReadSet(msgspec.Struct):
     heads: dict[str, Head | None] = msgspec.field(default_factory=dict)
     ids: dict[tuple[str, bytes | str], StoredId] = msgspec.field(default_factory=dict)
     revisions: dict[str, int] = msgspec.field(default_factory=dict)
+
+
+class StreamSearch(NamedTuple):
+    """Conditions on stream ids, all of which must hold.
+
+    The id must contain all `words` in any case, unless it is one of `or_ids` or matches one of `or_patterns`. If
+    `words` is None, only those count.
+    """
+
+    stream_id: str | None = None
+    pattern: str | None = None
+    prefix: str | None = None
+    exclude_prefix: str | None = None
+    after: str | None = None
+    words: Sequence[str] | None = ()
+    or_ids: Sequence[str] = ()
+    or_patterns: Sequence[str] = ()
 
 
 class Search(msgspec.Struct, frozen=True):
@@ -504,20 +519,6 @@ class Queries(Protocol):
 
     def stream_ids(self, connection: Any, view: ScanView, search: StreamSearch, count: int) -> list[str]:
         """Return the ids of the first `count` readable streams that match `search`, in ascending order."""
-
-    def latest(
-        self,
-        connection: Any,
-        view: ScanView,
-        names: Sequence[str],
-        indexes: Mapping[str, Indexed],
-        needed: Mapping[str, Container[str]],
-    ) -> list[LatestStream]:
-        """Return the latest values of each named stream that has readable events.
-
-        `indexes` has the field indexes that are already cached. `needed` has each stream's fields that are returned
-        even if they look like ids or labels.
-        """
 
     def events_of_id(
         self, connection: Any, event_id: bytes | str, stream_id: str | None, patterns: Sequence[str] = ()

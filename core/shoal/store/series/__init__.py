@@ -1,1 +1,1 @@
-"""The series, latest values and roll-ups of a local store. Their rules belong in `shoal.model.series`."""
+"""The series and roll-ups of a local store. Their rules belong in `shoal.model.series`."""

@@ -21,12 +21,11 @@ from shoal.http.protocol.params import (
 from shoal.http.protocol.routing import Response, RouteTable
 from shoal.http.routes.store.series import SEARCHED_STREAMS, next_link
 from shoal.model.encoding.names import check_text
-from shoal.model.series.latest import StreamSearch
-from shoal.sensors.latest import read_latest
+from shoal.sensors.latest.reading import read_latest
 from shoal.sensors.namesakes import namesakes_of, qualifiers_of
 from shoal.sensors.search import matches, only_described, with_candidates
 from shoal.sensors.shown import ShownStream, shortened
-from shoal.store.common.ports import Scope
+from shoal.store.common.ports import Scope, StreamSearch
 
 ROUTES: Final = RouteTable()
 

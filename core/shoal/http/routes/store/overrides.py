@@ -14,11 +14,10 @@ from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.model.descriptions.overrides import RESET, OverrideChange
 from shoal.model.descriptions.types import Override
 from shoal.model.encoding.names import check_stream_id
-from shoal.model.series.latest import StreamSearch
 from shoal.sensors import home_assistant
-from shoal.sensors.latest import read_latest
+from shoal.sensors.latest.reading import read_latest
 from shoal.sensors.shown import heading
-from shoal.store.common.ports import Scope
+from shoal.store.common.ports import Scope, StreamSearch
 
 
 class OverrideRead(ReadQuery, frozen=True, kw_only=True):

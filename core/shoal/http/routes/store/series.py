@@ -33,12 +33,11 @@ from shoal.http.protocol.params import (
 from shoal.http.protocol.routing import Response, RouteTable
 from shoal.model.descriptions.overrides import FieldChange, changed_field, sieve_of
 from shoal.model.encoding.names import check_event_type, check_text
-from shoal.model.series.latest import StreamSearch
 from shoal.model.series.series import Fields, Intervals, Series, SeriesQuery, field_path
 from shoal.model.series.sieve import Sieve
 from shoal.model.time.timestamps import Span, parse_timestamp
 from shoal.store.api.series_request import calendar, local_time
-from shoal.store.common.ports import Scope
+from shoal.store.common.ports import Scope, StreamSearch
 from shoal.store.series.scans import check_series
 from shoal.types import MAX_VERSION, Limits, timestamp
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from shoal.model.series import latest
-from shoal.model.series.field_index import FieldIndex, Sample
+from shoal.sensors.latest import fields as latest
+from shoal.sensors.latest.field_index import FieldIndex, Sample
 
 NOW_US = 1_800_000_000_000_000
 

@@ -33,12 +33,12 @@ import msgspec
 
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.names import DEVICE_REPORTS
-from shoal.model.series.field_index import KEPT_VALUES, LEAVES, FieldIndex, FieldKey, Sample, is_blank
-from shoal.model.series.pace import BURST_US, Times, field_pace, median_pace
-from shoal.model.series.radio import COPY_US, Radio, radio_of
 from shoal.model.series.roll_ups import Reader, RollUp, path_of, plain_name
 from shoal.model.series.runs import NEAR_ZERO
 from shoal.model.series.series import field_name, field_path, is_index, leaves, number_in, state_in
+from shoal.sensors.latest.field_index import KEPT_VALUES, LEAVES, FieldIndex, FieldKey, Sample, is_blank
+from shoal.sensors.latest.pace import BURST_US, Times, field_pace, median_pace
+from shoal.sensors.latest.radio import COPY_US, Radio, radio_of
 from shoal.types import timestamp
 
 ROLLED_UP_ROWS: Final = 8
@@ -55,23 +55,6 @@ _ID_OR_TIME: Final = re.compile(r"\d\d")
 
 Incomplete = Literal["indexing", "too_many_fields", "damaged"]
 Kind = Literal["number", "boolean", "text"]
-
-
-class StreamSearch(NamedTuple):
-    """Conditions on stream ids, all of which must hold.
-
-    The id must contain all `words` in any case, unless it is one of `or_ids` or matches one of `or_patterns`. If
-    `words` is None, only those count.
-    """
-
-    stream_id: str | None = None
-    pattern: str | None = None
-    prefix: str | None = None
-    exclude_prefix: str | None = None
-    after: str | None = None
-    words: Sequence[str] | None = ()
-    or_ids: Sequence[str] = ()
-    or_patterns: Sequence[str] = ()
 
 
 class LatestField(msgspec.Struct, frozen=True):

@@ -16,7 +16,7 @@ from __future__ import annotations
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from shoal.model.series.pace import BATCH_US, BURST_US, Pace, Times, median_pace
+from shoal.sensors.latest.pace import BATCH_US, BURST_US, Pace, Times, median_pace
 
 COPY_US: Final = 1_000_000
 """A packet that follows another within this time belongs to the same transmission."""

@@ -1,4 +1,4 @@
-"""Finds streams by their ids, and reads their latest values.
+"""Reads the latest values of streams from SQLite.
 
 Each SQL statement covers many streams and returns one JSON value. Returning many rows would acquire the GIL once per
 row.
@@ -24,7 +24,6 @@ event never counts as later than its arrival. `latest` takes these steps for all
 from __future__ import annotations
 
 import json
-import re
 from collections import defaultdict
 from collections.abc import Container, Mapping, Sequence
 from contextlib import closing
@@ -38,32 +37,29 @@ from msgspec import UNSET, UnsetType
 from shoal.model.encoding.names import DEVICE_REPORTS
 from shoal.model.lost import is_lost
 from shoal.model.rows import CLOCK_US, CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, STREAM_ID, VERSION, Row
-from shoal.model.series.field_index import Indexed, Sample
-from shoal.model.series.latest import (
+from shoal.model.series.roll_ups import RollUp
+from shoal.model.series.runs import HOLD_US
+from shoal.model.time.timestamps import EARLIEST_US, Span, happened
+from shoal.sensors.latest.field_index import Indexed, Sample
+from shoal.sensors.latest.fields import (
     Incomplete,
     LatestField,
     LatestStream,
-    StreamSearch,
     latest_fields,
     rolled_up_fields,
     unreadable_stream,
 )
-from shoal.model.series.pace import Times
-from shoal.model.series.radio import packets_to_judge
-from shoal.model.series.roll_ups import RollUp
-from shoal.model.series.runs import HOLD_US
-from shoal.model.time.timestamps import EARLIEST_US, Span, happened
+from shoal.sensors.latest.indexing import REQUEST_STEPS, update
+from shoal.sensors.latest.pace import Times
+from shoal.sensors.latest.radio import packets_to_judge
 from shoal.storage.extents import (
     altered_ranges,
     is_altered,
-    no_payloads,
     only_sound,
     reads,
 )
 from shoal.storage.filters import (
     VISIBLE,
-    glob,
-    glob_literal,
     happened_at,
     scalar,
     version_after,
@@ -71,7 +67,6 @@ from shoal.storage.filters import (
 )
 from shoal.storage.series import roll_ups
 from shoal.storage.series.columns import LISTED
-from shoal.storage.series.field_index import REQUEST_STEPS, update
 from shoal.storage.tables import time_index
 from shoal.store.common.ports import ScanView
 from shoal.types import LOST_MARK, MAX_VERSION, decode_payload, timestamp
@@ -125,66 +120,6 @@ class _Window(NamedTuple):
     first_position: int
     events: list[_Event]
     earlier: _Cursor | None
-
-
-@reads(no_payloads)
-def stream_ids(connection: apsw.Connection, view: ScanView, search: StreamSearch, count: int) -> list[str]:
-    """Return the ids of the first `count` readable streams that match `search`, in ascending order."""
-    arguments = visible_arguments(view) | {
-        # SQLite cannot use an index for a GLOB pattern that is a bound parameter. So also restrict the names to the
-        # range from `start` to `start` + 0xFF. That byte never occurs in UTF-8.
-        "start": max(
-            search.stream_id or "", search.prefix or "", re.split(r"[*?]", search.pattern or "")[0], key=len
-        ),
-        "stream": search.stream_id,
-        "prefix": glob_literal(search.prefix or "") + "*",
-        "pattern": glob(search.pattern or "*"),
-        "words": json.dumps([*map(_containing, search.words or ())]),
-        "or_ids": json.dumps(search.or_ids),
-        "or_patterns": json.dumps([*map(glob, search.or_patterns)]),
-        # The empty pattern matches no stream id.
-        "excluded": "" if search.exclude_prefix is None else glob_literal(search.exclude_prefix) + "*",
-        "after": search.after or "",
-        "tail": json.dumps([*{row[STREAM_ID] for row in view.tail}]),
-        "count": count,
-    }
-    matches = (
-        "name >= max(:start, :after) AND name <= ifnull(:stream, :start || x'ff') AND name <> :after "
-        "AND name = ifnull(:stream, name) AND name GLOB :prefix AND name GLOB :pattern "
-        "AND name NOT GLOB :excluded"
-    )
-    # A name must also contain all `words`, be in `or_ids`, or match one of `or_patterns`. With empty `words` every name
-    # passes, so no condition is needed. With None, only the other two ways count.
-    if search.words is None or search.words:
-        # The words and patterns are materialised as tables, so that their JSON is not parsed again for each stream.
-        # Their conditions are added only if needed, because with ids alone SQLite can use its index instead of a scan.
-        ways = ["name IN (SELECT value FROM json_each(:or_ids))"]
-        if search.words:
-            ways.append("NOT EXISTS (SELECT 1 FROM word WHERE name NOT GLOB word.value)")
-        if search.or_patterns:
-            ways.append("EXISTS (SELECT 1 FROM pattern WHERE name GLOB pattern.value)")
-        matches += f" AND ({' OR '.join(ways)})"
-    # `VISIBLE` tests an event `e`, but needs only its version. A stream is readable if its last event is, so a row with
-    # the stream's version stands in for that event.
-    sql = f"""
-        WITH word AS MATERIALIZED (SELECT value FROM json_each(:words)),
-            pattern AS MATERIALIZED (SELECT value FROM json_each(:or_patterns))
-        SELECT json_group_array(name) FROM (
-            SELECT name FROM (
-                SELECT name FROM stream s WHERE {matches}
-                AND EXISTS (SELECT 1 FROM (SELECT s.version) e WHERE {VISIBLE}) ORDER BY name LIMIT :count
-            ) UNION SELECT name FROM (SELECT value AS name FROM json_each(:tail)) WHERE {matches}
-        )
-    """  # noqa: S608 - constants
-    return sorted(json.loads(scalar(connection, sql, **arguments)))[:count]
-
-
-def _containing(word: str) -> str:
-    # SQLite's lower() knows only ASCII, so the pattern lists both cases of each letter.
-    cases = ({each for each in (c, c.lower(), c.upper()) if len(each) == 1} for c in word)
-    return (
-        "*" + "".join(f"[{''.join(each)}]" if len(each) > 1 else glob_literal(*each) for each in cases) + "*"
-    )
 
 
 @reads(only_sound)
@@ -329,7 +264,7 @@ def _histories(
     tails: Mapping[str, list[Row]],
 ) -> dict[str, Times]:
     """Extend the times of each stream's newest events by as many earlier ones as it takes to recognise a radio."""
-    # The times of a stream's events show whether it comes over a radio that loses packets (shoal.model.series.radio).
+    # The times of a stream's events show whether it comes over a radio that loses packets (shoal.sensors.latest.radio).
     # `heard` has them newest first. `packets_to_judge` says how many are needed in all, or 0 if these will do.
     counts = {name: count for name, times_us in heard.items() if (count := packets_to_judge((*times_us,)))}
     if not counts:

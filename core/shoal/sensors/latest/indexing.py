@@ -1,4 +1,4 @@
-"""Brings the field indexes of streams (shoal.model.series.field_index) up to date, in steps of limited size.
+"""Brings the field indexes of streams (shoal.sensors.latest.field_index) up to date, in steps of limited size.
 
 Streams share the pages of the file, so the events of all streams are read together, in the order of their positions.
 
@@ -34,7 +34,7 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
-from shoal.model.series.field_index import KEPT_VALUES, FieldIndex, Indexed, Sample, outlines, shape_of
+from shoal.sensors.latest.field_index import KEPT_VALUES, FieldIndex, Indexed, Sample, outlines, shape_of
 from shoal.storage.extents import (
     altered_ranges,
     is_altered,

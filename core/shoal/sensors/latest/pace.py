@@ -6,7 +6,7 @@ from functools import lru_cache
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from shoal.model.series.field_index import KEPT_VALUES
+from shoal.sensors.latest.field_index import KEPT_VALUES
 
 BATCH_US: Final = 1_000
 """Events that are closer than this came in one batch."""

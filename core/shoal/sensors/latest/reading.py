@@ -1,0 +1,142 @@
+"""Reads the latest values of a store's sensors."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Container, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from shoal.errors import DatabaseCorrupt
+from shoal.model.descriptions.index import DescriptionIndex
+from shoal.model.descriptions.types import Override
+from shoal.model.series.series import Fields, SeriesQuery, field_path
+from shoal.sensors import home_assistant
+from shoal.sensors.latest.field_index import FieldIndex, Indexed
+from shoal.sensors.latest.fields import LatestStream, unreadable_stream
+from shoal.sensors.latest.index_cache import cached_indexes
+from shoal.sensors.latest.query import latest
+from shoal.sensors.shown import ShownStream, needed_fields, shown
+from shoal.store.common.ports import Scope
+from shoal.store.local import LocalStore
+from shoal.store.reads.stream_reads import find_head
+from shoal.store.series.history import NOTHING
+from shoal.store.series.scans import stored_view
+from shoal.types import EventFilter
+
+
+async def read_latest(
+    store: LocalStore,
+    stream_ids: Sequence[str],
+    scope: Scope,
+    *,
+    apply_overrides: bool = True,
+    watched: Sequence[str] = (),
+) -> list[ShownStream]:
+    """Return the latest values of streams that `LocalScans.stream_ids` has found, and how to show them.
+
+    An alarm names its fields in `watched`, and then gets them even if they look like ids or labels.
+    """
+    if not stream_ids:
+        return []
+    index = await store.descriptions.index()
+    overrides = index.overrides if apply_overrides else {}
+    descriptions = {
+        name: (await home_assistant.completed(store, index.described(name)), overrides.get(name, Override()))
+        for name in stream_ids
+    }
+    needed = {name: {*needed_fields(*each), *watched} for name, each in descriptions.items()}
+    found = await latest_values(store, stream_ids, scope, needed, apply_overrides=apply_overrides)
+    return await asyncio.to_thread(lambda: [shown(each, *descriptions[each.stream_id]) for each in found])
+
+
+async def latest_values(
+    store: LocalStore,
+    stream_ids: Sequence[str],
+    scope: Scope,
+    needed: Mapping[str, Container[str]] | None = None,
+    *,
+    apply_overrides: bool = True,
+) -> list[LatestStream]:
+    """Return the latest values of the given streams. Raises Timeout, TooBusy.
+
+    The ids must come from `LocalScans.stream_ids`. `needed` has the fields of each stream that count even if they
+    look like ids or labels. `apply_overrides` leaves out the readings that overrides take out.
+    """
+    found = await _readable(store, stream_ids, scope, needed or {})
+    if not apply_overrides:
+        return found
+    index = await store.descriptions.index()
+    return [
+        await _mended(store, each, index, scope) if each.stream_id in index.overrides else each
+        for each in found
+    ]
+
+
+async def _mended(
+    store: LocalStore, stream: LatestStream, index: DescriptionIndex, scope: Scope
+) -> LatestStream:
+    """Replace each value that is taken out by the last one that is not, however long ago that was."""
+    fields = []
+    for field in stream.fields:
+        path = field_path(field.field, "field")
+        sieve = index.sieve(stream.stream_id, path)
+        # A sieve rejects a value that lies in an ignored period, or that is invalid: outside the owner's limits.
+        if sieve is None or not sieve.rejects(field.epoch_us, field.value):
+            fields.append(field)
+            continue
+        wanted = Fields(path, states=field.kind == "text")
+        # This range begins just after the rejected value, so `preceding` searches backward from that value.
+        query = SeriesQuery(field.type, stream.stream_id, wanted, field.epoch_us + 1, None, 1)
+        try:
+            preceding = await store.scans.preceding(query, scope)
+        except DatabaseCorrupt:
+            stream = replace(stream, incomplete="damaged")
+            preceding = NOTHING
+        stream = replace(stream, sampled=stream.sampled or preceding.sampled)
+        # There is at most one point. Without one, the field has no usable value, and is left out.
+        for time_us, _, value in (each.last for each in preceding.points.values()):
+            usable = replace(field, value=bool(value) if field.kind == "boolean" else value, epoch_us=time_us)
+            fields.append(
+                replace(usable, unusable_since_us=time_us) if sieve.is_invalid(field.value) else usable
+            )
+    return replace(stream, fields=fields)
+
+
+async def _readable(
+    store: LocalStore, stream_ids: Sequence[str], scope: Scope, needed: Mapping[str, Container[str]]
+) -> list[LatestStream]:
+    """Read the latest values. After damage, try each stream alone, and then only its newest events."""
+    read = partial(_read, store, scope, needed)
+    # The reader has reported the damage. It must not hide the other streams.
+    with suppress(DatabaseCorrupt):
+        return await read(stream_ids, indexed=True)
+    if len(stream_ids) != 1:
+        return [each for name in stream_ids for each in await _readable(store, [name], scope, needed)]
+    with suppress(DatabaseCorrupt):
+        return [replace(each, incomplete="damaged") for each in await read(stream_ids, indexed=False)]
+    head = await find_head(store.scans.context, stream_ids[0])
+    return [] if head is None else [unreadable_stream(stream_ids[0], head.version)]
+
+
+async def _read(
+    store: LocalStore,
+    scope: Scope,
+    needed: Mapping[str, Container[str]],
+    stream_ids: Sequence[str],
+    *,
+    indexed: bool,
+) -> list[LatestStream]:
+    """Read the latest values from the newest events, and if `indexed` also from all older ones."""
+    context = store.scans.context
+    selection = EventFilter(system=scope.system)
+    async with store.scans.turn():
+        tail = [row for each in stream_ids for row in context.memory.matching_in_stream(selection, each)]
+        view = stored_view(context, scope)._replace(tail=tail)
+        if indexed:
+            indexes = await cached_indexes(store, stream_ids)
+        else:
+            indexes = dict.fromkeys(stream_ids, Indexed(FieldIndex(), 0, is_complete=False))
+        return await context.reader.run(latest, view, stream_ids, indexes, needed)
