@@ -17,6 +17,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 
 import shoal
+from shoal.base.amounts import parse_duration
 from shoal.base.clock import SystemClock
 from shoal.base.futures import cancel_and_wait
 from shoal.base.ids import EventIds, unpack
@@ -55,7 +56,7 @@ def _parser() -> argparse.ArgumentParser:
         "--node", default=socket.gethostname(), help="name of this board (default: host name)"
     )
     parser.add_argument(
-        "--interval", type=parse_interval, default=1.0, help="seconds between readings, 0.1 to 86400"
+        "--interval", type=parse_interval, default=1.0, help="time between readings, from 0.1 seconds to 1d"
     )
     parser.add_argument(
         "--retention-only",
@@ -67,7 +68,10 @@ def _parser() -> argparse.ArgumentParser:
 
 def parse_interval(text: str) -> float:
     """Parse the value of --interval, in seconds."""
-    value = float(text)
+    try:
+        value = parse_duration(text, bare="s") / 1e6
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
     if not 0.1 <= value <= 86_400:
         raise argparse.ArgumentTypeError(f"{text} is not between 0.1 and 86400 seconds")
     return value

@@ -22,7 +22,6 @@ These include positions inside a cell, because a spreadsheet may split even a qu
 break.
 """
 _NUMBER: Final = re.compile(r"[+-]?\d+([.,]\d+)*")
-_UNITS: Final = ("B", "kB", "MB", "GB", "TB")
 
 
 def plain_text(value: V) -> V | str:
@@ -60,15 +59,6 @@ def escape_json_controls(document: bytes) -> bytes:
 def counted(count: int, noun: str) -> str:
     """Return a number with its noun, such as "1 event" or "2,000 events"."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
-
-
-def human_bytes(count: float) -> str:
-    """Format `count` bytes in the largest unit for which the number is at least 1."""
-    power = 0
-    while count >= 1000 and power < len(_UNITS) - 1:
-        count = count / 1000
-        power = power + 1
-    return f"{count:.0f} {_UNITS[power]}" if power == 0 or count >= 10 else f"{count:.1f} {_UNITS[power]}"
 
 
 def shared_length(sequences: Iterable[Sequence[object]]) -> int:

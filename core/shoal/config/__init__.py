@@ -1,6 +1,7 @@
 """Builds the configuration from the command line, the environment and a TOML file, in this order of precedence.
 
-`CONFIGURATION` lists all keys. A key `a.b` is `b` in the TOML table `[a]`, or the variable `SHOAL_A_B`. An empty
+`CONFIGURATION` lists all keys, which `shoal.config.settings` declares.
+A key `a.b` is `b` in the TOML table `[a]`, or the variable `SHOAL_A_B`. An empty
 variable counts as not set. An unknown `SHOAL_...` variable causes only a warning, because Kubernetes sets such
 variables for a service named shoal.
 """
@@ -8,41 +9,30 @@ variables for a service named shoal.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from os.path import normpath
-from pathlib import PurePath
-from typing import Any, Final
+from pathlib import Path, PurePath
+from typing import Any, Final, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from shoal.config.converters import (
-    Converter,
-    choice,
-    matching,
-    one_line,
-    parse_toml,
-    several,
-    to_address,
-    to_archives,
-    to_boolean,
-    to_interval_s,
-    to_nats_servers,
-    to_origin,
-    to_path,
-    to_reachable,
-    whole,
-)
+from shoal.config.converters import Converter, choice, one_line, parse_toml, to_boolean, to_path, whole
 from shoal.config.settings import (
     DEFAULT_JETSTREAM_CLUSTER,
     DEFAULT_STORE,
+    NATS_NAME,
+    STORE_NAME,
+    Alias,
     Config,
     DiscoveryConfig,
     HttpConfig,
     Mode,
     NatsConfig,
+    Option,
     StorageConfig,
     StoreConfig,
     StoreSettings,
+    to_store_name,
 )
 from shoal.errors import ConfigError
 from shoal.types import Limits
@@ -74,13 +64,10 @@ CLUSTER_BODY_BYTES: Final = 24 * 1024 * 1024
 CONFIG_FILE_VARIABLE: Final = "SHOAL_CONFIG"
 """The environment variable that names the TOML file, like `--config`. The caller of `load` reads the file."""
 
-_DAY_MS: Final = 86_400_000
-_STORE_NAME: Final = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}"
-
 
 def valid_store_name(name: str) -> bool:
     """Whether a name has 1 to 64 letters, digits, `_`, `.` or `-`, and does not begin with `.` or `-`."""
-    return re.fullmatch(_STORE_NAME, name) is not None
+    return re.fullmatch(STORE_NAME, name) is not None
 
 
 class Key(msgspec.Struct, frozen=True):
@@ -89,331 +76,66 @@ class Key(msgspec.Struct, frozen=True):
     path: str
     convert: Converter
     doc: str
+    default: Any
     option: str | None = None
-    metavar: str = "N"
-    """What the help shows in place of the value. The default, "N", also makes `from_text` read an integer."""
+    metavar: str | None = None
     alias: str | None = None
-    """A second name that is accepted for `path`. It has no environment variable."""
 
     @property
     def variable(self) -> str:
         """The name of the key's environment variable."""
         return "SHOAL_" + self.path.replace(".", "_").upper()
 
-    @property
-    def default(self) -> Any:
-        """The key's default value. For `store`, this is the names of the default stores."""
-        value: Any = Config()
-        if self.path == "store":
-            return tuple(store.name for store in value.stores)
-        for name in self.path.split("."):
-            value = getattr(value, name)
-        return value
-
     def from_text(self, text: str) -> Any:
         """Convert the string from an option or environment variable to a TOML value. Lists are comma-separated."""
-        if self.metavar == "N":
-            return int(text) if re.fullmatch(r"-?[0-9]{1,20}", text.strip()) else text
-        if isinstance(self.default, tuple):
-            return [part.strip() for part in text.split(",")]
-        return text
+        return [part.strip() for part in text.split(",")] if isinstance(self.default, tuple) else text
 
 
-_STORE = matching(_STORE_NAME, "1 to 64 letters, digits, '_', '.' or '-', not beginning with '.' or '-'")
-_ID = matching(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}", "1 to 64 letters, digits, '.', '_' or '-'")
-_GROUP = matching(
-    r"2(2[4-9]|3[0-9])(\.(25[0-5]|2[0-4][0-9]|1?[0-9]?[0-9])){3}",
-    "an IPv4 multicast address from 224.0.0.0 to 239.255.255.255",
-)
-_SECRET = matching(r".{16,}", "at least 16 characters, for example from `openssl rand -hex 16`")
-_MS = whole(1, _DAY_MS)
-_POOL = whole(1, 256)
-_BYTES = whole(64 * 1024, 2**40)
-_COUNT = whole(1, 1_000_000)
-_MODE = choice("single", "cluster", "jetstream")
-_LEVEL = choice("debug", "info", "warning", "error")
-_METHODS = several(choice("multicast", "mdns", "k8s", "static"))
-_HOSTS_DOC = (
-    "further host names, without a port, that requests may use when the node runs without access tokens"
-)
-_ORIGINS_DOC = "origins of web pages that may call the node (CORS)"
-_TLS_DOC = "certificate for HTTPS in a cluster: http.tls_cert, or the one in tls_dir"
-_METHODS_DOC = "how nodes of a cluster find each other: multicast, mdns, k8s, static, or none"
-_SERVICE = matching(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,251}[A-Za-z0-9])?", "the DNS name of a headless service")
-_HOST = matching(r"[a-z0-9_:]([a-z0-9_.:-]{0,251}[a-z0-9])?", "a host name in lower case, without a port")
-_NATS_NAME: Final = r"[A-Za-z0-9_-]{1,64}"
-_DOMAIN = matching(_NATS_NAME, "1 to 64 letters, digits, '_' or '-'")
-_MONITOR = matching(r"https?://[^\s/?#@]+/?", "URLs without a user or a path, such as http://HOST:8222")
-_HANDLERS = several(choice("logger", "opentelemetry"))
+def _keys(defaults: msgspec.Struct, prefix: str = "") -> Iterator[Key]:
+    """Yield a key for each setting that the class of `defaults` declares, and then the keys of its tables."""
+    tables: list[Key] = []
+    for name, hint in get_type_hints(type(defaults), include_extras=True).items():
+        default = getattr(defaults, name)
+        if isinstance(default, msgspec.Struct):
+            tables += _keys(default, f"{name}.")
+        elif name == "stores":  # The key `store` gives only their names.
+            yield _key("store", (DEFAULT_STORE,), *get_args(hint))
+        else:
+            yield _key(prefix + name, default, *get_args(hint))
+    yield from tables
 
-CONFIGURATION: Final[tuple[Key, ...]] = (
-    Key("data_dir", to_path, "directory that holds all data", "--data-dir", "DIR"),
-    Key("listen", to_address, "address of the HTTP API; port 0 picks a free port", "--listen", "HOST:PORT"),
-    Key(
-        "await_token",
-        to_boolean,
-        "whether a single node starts without tokens on any address, refusing all requests",
-    ),
-    Key(
-        "peer_listen",
-        to_address,
-        "address for connections from other nodes; by default 0.0.0.0:4590",
-        "--peer-listen",
-        "HOST:PORT",
-    ),
-    Key(
-        "advertise",
-        to_reachable,
-        "address at which clients reach this node, if it is not the listen address (NAT, published ports)",
-        "--advertise",
-        "HOST:PORT",
-    ),
-    Key(
-        "advertise_peer",
-        to_reachable,
-        "address at which other nodes reach this node, if it is not the peer_listen address",
-        "--advertise-peer",
-        "HOST:PORT",
-    ),
-    Key("node_id", _ID, "name of this node; generated at the first start", "--node-id", "ID"),
-    Key(
-        "cluster_id",
-        _ID,
-        "id of the cluster; generated at the first start. "
-        "In JetStream mode it is part of the NATS stream's name, and defaults to `default`",
-        "--cluster-id",
-        "ID",
-    ),
-    Key(
-        "mode",
-        _MODE,
-        "whether this node works alone, in a cluster, or in a cluster on NATS JetStream",
-        "--mode",
-        "single|cluster|jetstream",
-    ),
-    Key(
-        "bootstrap_expect",
-        whole(0, 9),
-        "number of nodes that form a new cluster; 0 waits to be added. By default 1, or 0 with seeds or a join token",
-        "--bootstrap-expect",
-    ),
-    Key(
-        "seeds",
-        several(to_address),
-        "peer address of another node, to find the cluster",
-        "--seed",
-        "HOST:PORT",
-    ),
-    Key("timeout_ms", _MS, "how long a request may wait for the store", alias="timeout"),
-    Key("writer_pool_size", _POOL, "writer partitions per store; a stream stays in the same partition"),
-    Key(
-        "reader_pool_size",
-        _POOL,
-        "concurrent reads per store; slow or large reads are limited to a third of this, but no fewer than three",
-    ),
-    Key(
-        "telemetry_handlers",
-        _HANDLERS,
-        "where telemetry events are sent: logger, opentelemetry",
-        metavar="LIST",
-    ),
-    Key("log_format", choice("text", "json"), "format of log lines", "--log-format", "text|json"),
-    Key("log_level", _LEVEL, "lowest level that is logged", metavar="LEVEL"),
-    Key(
-        "tls_dir",
-        to_path,
-        "directory of this node's keys: ca.pem, cert.pem, key.pem, https.pem",
-        "--tls-dir",
-        "DIR",
-    ),
-    Key(
-        "join_token_file",
-        to_path,
-        "file with a join token for getting this node's certificate from a seed; deleted after use",
-        "--join-token-file",
-        "FILE",
-    ),
-    Key(
-        "store",
-        several(_STORE),
-        "store to create if it is missing; the file's tables for other stores are then ignored",
-        "--store",
-        "NAME",
-    ),
-    Key("agent_socket", to_path, "Unix socket of the board's agent; firmware images set it", metavar="FILE"),
-    Key(
-        "archives",
-        to_archives,
-        "named directory to which events can be archived before they are removed",
-        "--archive",
-        "NAME=DIR",
-    ),
-    Key(
-        "backup_dir",
-        to_path,
-        "directory on another disk in which the node keeps backups; needs a file shoal-archive",
-        "--backup-dir",
-        "DIR",
-    ),
-    Key(
-        "backup_every",
-        to_interval_s,
-        "time between two backups, in seconds or such as 5m",
-        "--backup-every",
-        "INTERVAL",
-    ),
-    Key(
-        "backup_key_file",
-        to_path,
-        "key with which tokens and secrets are encrypted into backup_dir; generated the first time",
-        "--backup-key-file",
-        "FILE",
-    ),
-    Key("storage.segment_bytes", whole(64 * 1024, 2**30), "size of a journal segment"),
-    Key(
-        "storage.reserve_bytes",
-        whole(0, 2**40),
-        "disk space kept free so that deletes work when the disk is full",
-    ),
-    Key("storage.commit_rows", _COUNT, "number of written rows after which SQLite commits"),
-    Key("storage.commit_bytes", _BYTES, "number of written bytes after which SQLite commits"),
-    Key("storage.commit_interval_ms", _MS, "time after which SQLite commits"),
-    Key("storage.cache_bytes", _BYTES, "size of the page cache of a store's database"),
-    Key("storage.wal_limit_bytes", _BYTES, "size at which SQLite's write-ahead log is checkpointed"),
-    Key("storage.writer_queue_limit", _COUNT, "maximum number of appends queued in a writer partition"),
-    Key("storage.witness_bytes", _BYTES, "maximum size of a witness's journal; at least two segments"),
-    Key(
-        "limits.body_bytes",
-        whole(1024, 2**30),
-        "maximum size of a request body, at least limits.event_bytes; capped at 512 MiB",
-    ),
-    Key("limits.event_bytes", whole(1, 2**30), "maximum size of an event; capped at 512 MiB"),
-    Key("limits.events_per_append", _COUNT, "maximum number of events in an append"),
-    Key("limits.page_events", _COUNT, "maximum number of events in a page"),
-    Key("limits.page_bytes", whole(1024, 2**30), "maximum size of the events in a page"),
-    Key("limits.stream_id_bytes", whole(1, 4096), "maximum length of a stream id"),
-    Key("limits.event_type_bytes", whole(1, 4096), "maximum length of an event type"),
-    Key("limits.event_id_bytes", whole(36, 4096), "maximum length of an event id"),
-    Key("limits.tags_per_event", whole(0, 10_000), "maximum number of tags of an event"),
-    Key("limits.tag_bytes", whole(1, 4096), "maximum length of a tag"),
-    Key("limits.depth", whole(1, 256), "maximum nesting of JSON and CBOR values"),
-    Key("limits.query_items", whole(1, 10_000), "maximum number of items in a query"),
-    Key("limits.writes_per_append", whole(1, 10_000), "maximum number of streams in an append"),
-    Key("limits.subscriptions", whole(1, 100_000), "maximum number of subscriptions of a store"),
-    Key("limits.selector_bytes", whole(16, 1_000_000), "maximum size of a subscription's selector"),
-    Key("limits.subscription_name_bytes", whole(1, 256), "maximum length of a subscription's name"),
-    Key("http.header_timeout_ms", _MS, "how long a client may take to send the headers of a request"),
-    Key(
-        "http.body_timeout_ms",
-        _MS,
-        "how long a client may take to send a body; by default, for as long as it keeps up 8 kbit/s",
-    ),
-    Key("http.max_connections", whole(1, 65_536), "maximum number of open connections"),
-    Key("http.heartbeat_ms", _MS, "interval between keep-alive comments on an idle event stream (SSE)"),
-    Key("http.max_stores", whole(1, 1024), "maximum number of stores on a node"),
-    Key("http.page", to_boolean, "whether the web page is served at /", metavar="true|false"),
-    Key("http.allowed_hosts", several(_HOST), _HOSTS_DOC, metavar="LIST"),
-    Key("http.allowed_origins", several(to_origin), _ORIGINS_DOC, metavar="LIST"),
-    Key("http.tls", choice("certificate", "cluster"), _TLS_DOC, metavar="certificate|cluster"),
-    Key("http.tls_cert", to_path, "certificate chain for HTTPS (PEM)", metavar="FILE"),
-    Key("http.tls_key", to_path, "private key of http.tls_cert (PEM)", metavar="FILE"),
-    Key("discovery.methods", _METHODS, _METHODS_DOC, "--discovery", "LIST", "discovery.method"),
-    Key("discovery.port", whole(1, 65_535), "UDP port of the multicast beacons"),
-    Key("discovery.multicast_addr", _GROUP, "multicast group of the beacons", metavar="ADDRESS"),
-    Key(
-        "discovery.device_port",
-        whole(0, 65_535),
-        "UDP port for discovery requests from microcontrollers; 0 disables it",
-    ),
-    Key(
-        "discovery.interval_ms",
-        whole(100, _DAY_MS),
-        "interval for sending multicast beacons and for looking up other nodes",
-    ),
-    Key(
-        "discovery.k8s_service",
-        _SERVICE,
-        "headless Kubernetes service whose DNS records list the nodes",
-        metavar="NAME",
-    ),
-    Key(
-        "discovery.secret",
-        _SECRET,
-        "shared key that signs multicast discovery messages; the key is never sent",
-        metavar="TEXT",
-    ),
-    Key("discovery.secret_file", to_path, "file that contains discovery.secret", "--secret-file", "FILE"),
-    Key("nats.servers", to_nats_servers, "URLs of the NATS servers; tls:// requires TLS", "--nats", "URLS"),
-    Key(
-        "nats.credentials_file",
-        to_path,
-        "NATS credentials file (.creds), or a file with a user's NKey seed",
-        "--nats-credentials",
-        "FILE",
-    ),
-    Key(
-        "nats.ca_file",
-        to_path,
-        "CA that signed the NATS servers' certificates (PEM); by default any authority that the system trusts",
-        "--nats-ca",
-        "FILE",
-    ),
-    Key("nats.cert_file", to_path, "client certificate, if NATS asks for one (PEM)", metavar="FILE"),
-    Key("nats.key_file", to_path, "private key of nats.cert_file (PEM)", metavar="FILE"),
-    Key("nats.domain", _DOMAIN, "JetStream domain, if the servers are leaf nodes", metavar="NAME"),
-    Key(
-        "nats.replicas",
-        whole(1, 5),
-        "number of NATS servers that store the log; by default 3, or 1 on a server without a cluster",
-    ),
-    Key(
-        "nats.stream_bytes",
-        whole(2**20, 2**50),
-        "size limit for each of the two NATS streams (log and object store), "
-        "if the NATS account requires one",
-    ),
-    Key(
-        "nats.monitor_urls",
-        several(_MONITOR),
-        "monitoring ports of all NATS servers, which show whether they sync each write",
-        "--nats-monitor",
-        "URLS",
-    ),
-    Key(
-        "nats.system_credentials_file",
-        to_path,
-        "credentials file of the NATS system account, which shows the same as nats.monitor_urls",
-        metavar="FILE",
-    ),
-    Key(
-        "nats.sync_interval",
-        choice("always"),
-        "declares that all NATS servers use `sync_interval: always`, for when the node cannot check this itself",
-        metavar="always",
-    ),
-    Key(
-        "nats.allow_anonymous",
-        to_boolean,
-        "whether to accept a NATS server that is not on loopback and asks for no credentials",
-        metavar="true|false",
-    ),
-    Key(
-        "nats.copy_after_bytes",
-        whole(1, 2**40),
-        "growth of the log after which the leader copies the databases and purges old entries",
-    ),
-)
 
-_STORE_KEYS: Final[Mapping[str, Converter]] = {
-    "name": _STORE,
-    "data_dir": to_path,
-    "mode": _MODE,
-    "timeout_ms": _MS,
-    "writer_pool_size": _POOL,
-    "reader_pool_size": _POOL,
+def _key(path: str, default: Any, shape: Any, doc: str, *details: Any) -> Key:
+    given: dict[str, Any] = {}
+    for detail in details:
+        match detail:
+            case Option(option, metavar):
+                given |= {"option": option, "metavar": metavar}
+            case Alias(alias):
+                given["alias"] = alias
+            case (low, high):
+                given["convert"] = whole(path, low, high)
+            case _:
+                given["convert"] = detail
+    return Key(path, given.pop("convert", None) or _converter_of(shape), doc, default, **given)
+
+
+def _converter_of(shape: Any) -> Converter:
+    if type(None) in get_args(shape):
+        shape = get_args(shape)[0]
+    return (
+        choice(*get_args(shape)) if get_origin(shape) is Literal else {Path: to_path, bool: to_boolean}[shape]
+    )
+
+
+CONFIGURATION: Final = tuple(_keys(Config()))
+
+_BY_NAME: Final = {name: key for key in CONFIGURATION for name in (key.path, key.alias) if name}
+_STORE_KEYS: Final = {
+    name: to_store_name if name == "name" else _BY_NAME[name].convert
+    for name in (*StoreConfig.__struct_fields__, "mode")
 }
 _STORE_ALIASES: Final = {"id": "name", "timeout": "timeout_ms"}
-_BY_NAME: Final = {name: key for key in CONFIGURATION for name in (key.path, key.alias) if name}
 _SECTIONS: Final = frozenset(key.path.split(".")[0] for key in CONFIGURATION if "." in key.path)
 _CLIENTS_VARIABLES = (
     "SHOAL_URL",
@@ -468,6 +190,8 @@ def standard_form(name: str, value: Any) -> Any:
         return value
     if isinstance(converted, tuple):
         return list(converted)
+    if isinstance(converted, float):  # A card's settings have no floats.
+        return f"{converted}s"
     return converted if isinstance(converted, int | str) else value
 
 
@@ -496,8 +220,7 @@ def _flatten(table: Mapping[str, Any]) -> Values:
 
 
 def _from_environ(environ: Mapping[str, str]) -> Values:
-    given = {key: environ.get(key.variable, "") for key in CONFIGURATION}
-    return {key.path: key.from_text(text) for key, text in given.items() if text}
+    return {key.path: key.from_text(text) for key in CONFIGURATION if (text := environ.get(key.variable))}
 
 
 def _read_texts(flat: Values) -> Values:
@@ -632,7 +355,7 @@ def _check_nats(config: Config) -> None:
         return
     if not nats.servers:
         raise ConfigError("nats.servers", "name the NATS servers, such as --nats nats://127.0.0.1:4222")
-    if re.fullmatch(_NATS_NAME, config.cluster_id or "") is None:
+    if re.fullmatch(NATS_NAME, config.cluster_id or "") is None:
         raise ConfigError("cluster_id", "write it without '.', which NATS does not allow in a stream's name")
     if (nats.cert_file is None) != (nats.key_file is None):
         missing = "nats.cert_file" if nats.cert_file is None else "nats.key_file"

@@ -10,6 +10,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from shoal.base.address import split_address
+from shoal.base.amounts import UNITS_US, parse_duration, parse_size
 from shoal.errors import ConfigError
 from shoal.system.text_files import foreign_character
 from shoal.types import ARCHIVE_NAME, ARCHIVES_MAX
@@ -61,13 +62,32 @@ def unquoted_number(value: Any) -> Any:
     return float(text) if any(found.groups()) else int(text)
 
 
-def whole(low: int, high: int) -> Converter:
-    """Return a converter that accepts an integer from `low` to `high`, also in quotes."""
+def setting_number(name: str, value: Any) -> Any:
+    """Like `unquoted_number`, but a setting whose `name` ends in its unit also takes a duration or a size.
+
+    Raises ValueError for any other text in such a setting.
+    """
+    value = unquoted_number(value)
+    unit = name.rpartition("_")[2]
+    if not isinstance(value, str) or unit not in {"ms", "s", "bytes"}:
+        return value
+    if unit == "bytes":
+        return parse_size(value)
+    length_us = parse_duration(value)
+    return length_us / UNITS_US[unit] if length_us % UNITS_US[unit] else length_us // UNITS_US[unit]
+
+
+def whole(name: str, low: int, high: int) -> Converter:
+    """Return a converter for the setting `name`, an integer from `low` to `high` that `setting_number` can read."""
+    advice = f"write a whole number from {low} to {high}"
 
     def convert(value: Any) -> int:
-        value = unquoted_number(value)
+        try:
+            value = setting_number(name, value)
+        except ValueError as error:
+            raise ValueError(f"{advice}. With a unit: {error}") from error
         if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
-            raise ValueError(f"write a whole number from {low} to {high}")
+            raise ValueError(advice)
         return value
 
     return convert
@@ -112,12 +132,10 @@ def to_path(value: Any) -> Path:
 
 def to_interval_s(value: Any) -> float:
     """Parse an interval such as 30s, 1m or 6h into seconds. A bare number is seconds."""
-    units = {"ms": 0.001, "": 1, "s": 1, "m": 60, "min": 60, "h": 3_600, "d": 86_400}
-    found = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]+)?) ?([a-z]*)", str(value))
-    seconds = float(found[1]) * units.get(found[2], 0) if found else 0
-    if not 100 * units["ms"] <= seconds <= 7 * units["d"]:
+    interval_us = parse_duration(str(value), bare="s")
+    if not 100 * UNITS_US["ms"] <= interval_us <= 7 * UNITS_US["d"]:
         raise ValueError("write an interval from 100ms to 7d, such as 30s, 1m or 6h")
-    return seconds
+    return interval_us / UNITS_US["s"]
 
 
 def to_archives(value: Any) -> dict[str, Path]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+from shoal.base.amounts import format_size
 from shoal.base.findings import Finding
-from shoal.base.text import human_bytes
 
 _LOW_DISK_BYTES: Final = 10**9
 """A disk that is 90% full needs attention only below this much free space, because a large one still has room."""
@@ -34,7 +34,7 @@ def of_board(health: Mapping[str, Any]) -> Iterator[Finding]:
     if disk["level"] != "ok":
         is_urgent = disk["level"] == "critical" or disk["available_bytes"] < _LOW_DISK_BYTES
         what = (
-            f"the disk is {disk['used_ratio']:.0%} full, and {human_bytes(disk['available_bytes'])} are free"
+            f"the disk is {disk['used_ratio']:.0%} full, and {format_size(disk['available_bytes'])} are free"
         )
         remedy = (
             "free some space, or remove old events with `shoal retention set`: a full disk refuses appends"

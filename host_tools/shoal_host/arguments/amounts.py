@@ -1,68 +1,85 @@
-"""Parses the durations and sizes that users type."""
+"""The Click types for durations and sizes."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
-from decimal import Decimal
 from typing import Any, Final, NamedTuple
 
 import click
 
+from shoal.base.amounts import UNITS_US, format_duration, parse_duration, parse_size
 from shoal.types import MAX_VERSION
 
-DURATIONS_MS: Final = {
-    "s": 1_000,
-    "m": 60_000,
-    "h": 3_600_000,
-    "d": 86_400_000,
-    "w": 7 * 86_400_000,
-    "y": 365 * 86_400_000,
-}
-SIZES_BYTES: Final = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12}
-
-
-_DURATION_PART: Final = re.compile(
-    r"([0-9]{1,20}(?:\.[0-9]+)?) ?(sec(?:onds?)?|min(?:utes?)?|hours?|days?|weeks?|years?|[smhdwy]) ?"
-)
-_DURATION: Final = re.compile(f"(?:{_DURATION_PART.pattern})+")
+DURATIONS_MS: Final = {unit: UNITS_US[unit] // 1000 for unit in "dhms"}
 
 
 def duration_us(text: str) -> int | None:
-    """Parse a duration such as `1y`, `1.5h`, `90 min` or `1h30m` into microseconds. Return None if it is invalid."""
-    if not _DURATION.fullmatch(text) or re.search(r"y(ears?)? ?[0-9.]+ ?m(?!in)", text):
-        return None  # `1y6m` is rejected too: the user probably means six months, but `m` is minutes
-    parts = _DURATION_PART.findall(text)
-    return round(sum(Decimal(number) * DURATIONS_MS[unit[0]] * 1000 for number, unit in parts))
+    """Parse a duration into microseconds. Return None if it is invalid."""
+    try:
+        return parse_duration(text)
+    except ValueError:
+        return None
 
 
-class Amount(click.ParamType[int]):
-    """A Click type for a number with a unit, such as 90d or 2G."""
+class Duration(click.ParamType[int]):
+    """A duration in whole milliseconds. It needs a unit, unless `bare` gives one. If `low_ms` is 0, `off` is 0."""
 
-    def __init__(self, name: str, units: Mapping[str, int], example: str) -> None:
+    def __init__(
+        self, name: str = "duration", low_ms: int = 1, high_ms: int = MAX_VERSION, *, bare: str | None = None
+    ) -> None:
         self.name = name
-        self._units = units
-        self._example = example
+        self._low_ms = low_ms
+        self._high_ms = high_ms
+        self._bare = bare
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        amount = self._read(str(value).removesuffix("B"))
-        if amount is None:
-            units = ", ".join(filter(None, self._units))
-            self.fail(
-                f"{value!r} is not a valid {self.name}: write a number and one of {units}, such as {self._example}",
-                param,
-                ctx,
-            )
-        if not 1 <= amount <= MAX_VERSION:
-            self.fail(f"{value!r} is too small or too large", param, ctx)
-        return amount
+        if value == "off" and self._low_ms == 0:
+            return 0
+        try:
+            length_ms = (parse_duration(str(value), bare=self._bare) + 500) // 1000
+        except ValueError as error:
+            self.fail(f"{value!r:.60} is not a valid {self.name}: {error}", param, ctx)
+        if length_ms < self._low_ms:
+            self.fail(f"{value!r} is too short: give at least {format_duration(self._low_ms)}", param, ctx)
+        if length_ms > self._high_ms:
+            self.fail(f"{value!r} is too long: give at most {format_duration(self._high_ms)}", param, ctx)
+        return length_ms
 
-    def _read(self, text: str) -> int | None:
-        if self._units is DURATIONS_MS:
-            microseconds = duration_us(text)
-            return None if microseconds is None else round(Decimal(microseconds) / 1000)
-        found = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?)([a-zA-Z]?)", text)
-        return round(Decimal(found[1]) * self._units[found[2]]) if found and found[2] in self._units else None
+
+class DurationIn(click.ParamType[float]):
+    """A duration from `low` to `high`. These, the result and a number without a unit are all in `unit`."""
+
+    name = "duration"
+
+    def __init__(self, unit: str, low: float, high: float) -> None:
+        self._unit_ms = UNITS_US[unit] // 1000
+        self._inner = Duration(self.name, round(low * self._unit_ms), round(high * self._unit_ms), bare=unit)
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        return self._inner.convert(value, param, ctx) / self._unit_ms
+
+
+class Size(click.ParamType[int]):
+    """A size of at least one byte."""
+
+    name = "size"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        try:
+            size = parse_size(str(value))
+        except ValueError as error:
+            self.fail(f"{value!r:.60} is not a valid size: {error}", param, ctx)
+        if not 1 <= size <= MAX_VERSION:
+            self.fail(f"{value!r} is too small or too large", param, ctx)
+        return size
+
+
+SIZES_BYTES: Final = None
+
+
+def Amount(*_: object) -> Size:  # noqa: N802 - `shoal import` calls it as a class
+    """Return the type of `--max-size`."""
+    return Size()
 
 
 class Age(NamedTuple):
@@ -84,7 +101,7 @@ class WarnOfMinutes(click.ParamType[Age]):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Age:
         number = self._inner.convert(value, param, ctx)
-        found = re.fullmatch(r"([0-9.]+) ?mB?(?: ago)?", " ".join(str(value).split()), re.IGNORECASE)
+        found = re.fullmatch(r"([0-9.]+) ?m(?: ago)?", " ".join(str(value).split()), re.IGNORECASE)
         if found is None:
             return Age(number, None)
         days = 30 * float(found[1])

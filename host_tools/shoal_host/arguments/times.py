@@ -8,10 +8,10 @@ from typing import Any, Final, Literal
 
 import click
 
+from shoal.base.amounts import parse_duration
 from shoal.errors import InvalidRequest
 from shoal.model.time.timestamps import occurred, parse_timestamp, read_time_text
 from shoal.types import Moment
-from shoal_host.arguments.amounts import duration_us
 from shoal_host.terminal.exits import one_line
 from shoal_host.terminal.output import note
 
@@ -50,18 +50,17 @@ def read_time(text: str, edge: Edge, now: datetime, zone: tzinfo | None = None) 
             if when.tzinfo is not None:
                 return parse_timestamp(when, edge)
             return _of_local(when.date(), when.time(), edge, zone)
-        if (ago_us := duration_us(typed.removesuffix(" ago"))) is not None:
-            return parse_timestamp(now.astimezone(UTC) - timedelta(microseconds=ago_us), edge)
         if typed and (local := _LOCAL.fullmatch(typed)):
             clock = time.fromisoformat(local["time"]) if local["time"] else None
             return _of_local(_day(local["day"], now.astimezone(zone).date()), clock, edge, zone)
+        ago_us = parse_duration(typed.removesuffix(" ago"))
+        return parse_timestamp(now.astimezone(UTC) - timedelta(microseconds=ago_us), edge)
     except _AmbiguousTime:
         raise
     except OSError as error:  # Windows knows no local times before 1970
         raise ValueError(f"{one_line(repr(text))} needs a zone here, as in 1969-12-31T18:00:00Z") from error
     except (ValueError, OverflowError, InvalidRequest):
-        pass  # the text has the form of a time but is invalid, which is reported below
-    raise ValueError(f"{one_line(repr(text))} is not a time: {_EXAMPLES}")
+        raise ValueError(f"{one_line(repr(text))} is not a time: {_EXAMPLES}") from None
 
 
 def _day(text: str | None, today: date) -> date:

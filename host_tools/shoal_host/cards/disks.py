@@ -7,6 +7,7 @@ import re
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from shoal.base.amounts import format_size
 from shoal.base.portable.files import device_numbers
 from shoal.firmware.layout import SECTOR
 
@@ -26,7 +27,7 @@ class Disk(NamedTuple):
     doubt: str | None
 
     def __str__(self) -> str:
-        return f"{self.device} ({self.model}, serial {self.serial}, {self.size / 1e9:.1f} GB)"
+        return f"{self.device} ({self.model}, serial {self.serial}, {format_size(self.size)})"
 
 
 def writable_disks(root: Path) -> list[Disk]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, Protocol
 
+from shoal.base.amounts import format_size
 from shoal.firmware.layout import ERASE_BLOCK, MIB, SECTOR
 from shoal_host.cards.contents import Sectors
 from shoal_host.terminal.exits import DAMAGED, USAGE, Failure
@@ -98,7 +99,7 @@ def _check_capacity(target: Target, size: int, nonce: bytes) -> None:
     target.sync()
     if any(target.read(offset, SECTOR) != probe for offset, probe in probes.items()):
         raise Failure(
-            f"the card claims {size / 1e9:.1f} GB, but does not store that much. Unless the card was removed, it is "
+            f"the card claims {format_size(size)}, but does not store that much. Unless the card was removed, it is "
             "worn out or counterfeit: use another one",
             DAMAGED,
         )

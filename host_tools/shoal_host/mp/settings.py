@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from shoal.config.converters import unquoted_number
+from shoal.config.converters import setting_number
 from shoal.config.spelling import convert_settings
 from shoal.features.devices.wire import rotated_key
 from shoal.system.durable import move_durably, write_durably
@@ -143,7 +143,7 @@ def _decode(text: str) -> Settings:
     if isinstance(wifi := values.get("wifi"), dict) and isinstance(wifi.get("country"), str):
         wifi["country"] = wifi["country"].upper()
     if isinstance(discovery := values.get("discovery"), dict):
-        values["discovery"] = {key: unquoted_number(value) for key, value in discovery.items()}
+        values["discovery"] = {key: setting_number(key, value) for key, value in discovery.items()}
     return convert_settings(values, Settings)
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from math import ceil
 from typing import Any
 
-from shoal.base.text import human_bytes
+from shoal.base.amounts import format_size
 from shoal.types import Event
 from shoal_host.terminal.output import local_time
 
@@ -45,7 +45,7 @@ def _network(data: Mapping[str, Any]) -> str:
     received, sent = (data.get(f"network_{way}_bytes") for way in ("received", "sent"))
     if not (isinstance(received, dict) and isinstance(sent, dict)):
         return ""
-    return f"net in {human_bytes(received['$sum'])} out {human_bytes(sent['$sum'])}"
+    return f"net in {format_size(received['$sum'])} out {format_size(sent['$sum'])}"
 
 
 def _temperature(chips: Any) -> str:

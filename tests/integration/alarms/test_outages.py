@@ -63,7 +63,7 @@ async def test_only_a_crash_or_a_long_stop_is_told_and_only_once(board):
     last_event_us = board.clock.wall().epoch_us + 8_000 * MINUTE
     async with board.running(off_ms=9 * MINUTE, last_event_us=last_event_us, orderly=True):
         pass
-    assert "off for up to 60 seconds, because of a power cut" in await board.boot(orderly=True)
+    assert "off for up to 1 minute, because of a power cut" in await board.boot(orderly=True)
     assert await board.boot() == ""
     assert await board.boot(off_ms=HOUR, leads=False) == ""
 
@@ -73,7 +73,7 @@ async def test_a_loop_of_crashes_is_told_three_times(board):
     assert [bool(each) for each in reports] == [False, True, True, True, False, False]
     assert "keeps failing" in reports[3]
     async with board.running(off_ms=HOUR) as record:
-        assert "60 minutes" in told(record)
+        assert "1 hour" in told(record)
         board.clock.advance(HOUR)
         record.keep()
     assert "5 seconds" in await board.boot(off_ms=5_000)

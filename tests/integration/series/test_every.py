@@ -83,7 +83,10 @@ async def test_a_table_has_the_increase_only_on_request(node):
 @pytest.mark.parametrize(
     ("query", "pointer"),
     [
-        *((f"every={each}", "every") for each in ("0d", "1.5h", "1y", "d", "1D", "1d&points=5", "1m")),
+        *(
+            (f"every={each}", "every")
+            for each in ("0d", "90s", "1M", "d", "0.5mo", "1mo1d", "1000000d", "1d&points=5", "1m")
+        ),
         ("every=1m&from=2000-01-01T00:00:00Z&until=2001-01-01T00:00:00Z", "every"),
         *(
             (f"every=1d&zone={each}", "zone")
@@ -91,7 +94,7 @@ async def test_a_table_has_the_increase_only_on_request(node):
         ),
         ("zone=UTC", "zone"),
         ("offset=6h", "offset"),
-        *((f"every=8h&offset={each}", "offset") for each in ("6", "1.5h", "6:00", "1mo", "30s", "h", "--6h")),
+        *((f"every=8h&offset={each}", "offset") for each in ("6", "1.5m", "6:00", "1mo", "30s", "h", "--6h")),
         *((f"every=1mo&offset={each}", "offset") for each in ("28d", "-4w")),
         ("states=true&increase=true", "increase"),
     ],

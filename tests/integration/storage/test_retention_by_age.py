@@ -44,7 +44,7 @@ async def test_age_counts_across_a_restart_and_a_power_cut_but_not_with_a_wrong_
         await store.streams.append("s", ANY_VERSION, dated(-100, -100, -1, 0))
         clock.advance(23 * HOUR_MS)
         (note,) = (await store.retention.set("s", max_age_ms=30 * DAY_MS)).notes
-        assert "begins in 1 h 0 min" in note
+        assert "begins in 1 hour of" in note
         await commit(node)
         cut = await run_job(node.helper, partial(image, tmp_path / "data", tmp_path / "cut"))
     wrong = await asyncio.to_thread(image, tmp_path / "data", tmp_path / "wrong")

@@ -41,7 +41,7 @@ def test_names_keep_their_case_and_their_digits() -> None:
     assert (config.stores[0].name, config.node_id) == ("None", "007")
 
 
-@pytest.mark.parametrize("value", ['"0"', '"1.5"', '"5,000"', '"5s"', '""', '"true"'])
+@pytest.mark.parametrize("value", ['"0"', '"1.5"', '"5,000"', '"0.5ms"', '"2d"', '"5k"', '""', '"true"'])
 def test_quotes_do_not_make_a_wrong_number_right(value: str) -> None:
     with pytest.raises(ConfigError, match="timeout_ms: write a whole number"):
         load({}, {}, f"timeout_ms = {value}")
@@ -50,13 +50,15 @@ def test_quotes_do_not_make_a_wrong_number_right(value: str) -> None:
 def test_a_card_gets_the_standard_forms(tmp_path: Path) -> None:
     (tmp_path / "f").write_text("""
         https = "False"
-        watchdog_s = "120"
-        reading_interval_s = "2.5"
+        watchdog_s = "2m"
+        reading_interval_s = "2500ms"
         time_zone = "europe/berlin"
         mqtt_password = "12345678"
         [shoald]
         mode = "Cluster"
         http.page = "FALSE"
+        backup_every = "1h30m"
+        storage.cache_bytes = "4MiB"
         discovery.methods = ["MDNS"]
         [[board]]
         node_id = "a"
@@ -67,6 +69,7 @@ def test_a_card_gets_the_standard_forms(tmp_path: Path) -> None:
     assert (card.watchdog_s, card.reading_interval_s) == (120, 2.5)
     assert (card.time_zone, card.mqtt_password) == ("Europe/Berlin", "12345678")
     wanted = {"mode": "cluster", "http.page": False, "discovery.methods": ["mdns"], "timeout_ms": 7000}
+    wanted |= {"backup_every": "5400.0s", "storage.cache_bytes": 4 * 2**20}
     assert {name: card.shoald[name] for name in wanted} == wanted
 
 
@@ -76,7 +79,7 @@ def test_a_microcontroller_gets_the_standard_forms(tmp_path: Path, discovery: ob
     typed = {
         "wifi": {"ssid": "true", "password": "12345678", "country": "de", "wpa3": "TRUE"},
         "log": {"segments": "4", "full": "Refuse"},
-        "boot": {"send_within_s": "15"},
+        "boot": {"send_within_s": "15", "retry_s": "1.5m"},
         "discovery": discovery,
     }
     settings_path(tmp_path, "a").parent.mkdir(parents=True)
@@ -84,6 +87,6 @@ def test_a_microcontroller_gets_the_standard_forms(tmp_path: Path, discovery: ob
     assert json.loads(load_settings(tmp_path, "a").for_device(None)) == fixed | {
         "wifi": {"ssid": "true", "password": "12345678", "country": "DE", "wpa3": True},
         "log": {"segments": 4, "full": "refuse"},
-        "boot": {"send_within_s": 15},
+        "boot": {"send_within_s": 15, "retry_s": 90},
         "discovery": wanted,
     }

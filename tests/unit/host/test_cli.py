@@ -20,7 +20,6 @@ import psutil
 import pytest
 
 from shoal import errors
-from shoal.base.text import human_bytes
 from shoal.peers.known_peers import KnownPeer, save_peers
 from shoal.types import Event, NewEvent
 from shoal_host.arguments.options import Target
@@ -382,14 +381,6 @@ def test_a_reading_is_one_short_line() -> None:
 def test_a_reading_without_fields_is_still_a_line() -> None:
     event = Event("board-x", 0, 1, "id", "board_measured", 1_700_000_000_000_000, b"[]")
     assert reading_line(event).endswith("#0")
-
-
-@pytest.mark.parametrize(
-    ("count", "text"),
-    [(0, "0 B"), (999, "999 B"), (1000, "1.0 kB"), (25_000_000, "25 MB"), (3e15, "3000 TB")],
-)
-def test_byte_counts_are_human_readable(count: float, text: str) -> None:
-    assert human_bytes(count) == text
 
 
 def test_a_port_in_use_is_refused_with_a_suggestion() -> None:

@@ -7,24 +7,22 @@ The parameter `offset` moves all starts on the wall clock. Here it is called *sh
 
 from __future__ import annotations
 
-import re
 from bisect import bisect_left
 from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
 from typing import Final, NamedTuple
 
+from shoal.base.amounts import UNITS_US, duration_parts, parse_duration
 from shoal.errors import InvalidRequest
 from shoal.model.time.timestamps import EARLIEST_US, LATEST_US, Span
 
 MAX_INTERVALS: Final = 50_000
 
-_SECOND_US: Final = 10**6
-_HOUR_US: Final = 3_600 * _SECOND_US
-_DAY_US: Final = 24 * _HOUR_US
-_UNITS_US: Final = {"m": _HOUR_US // 60, "h": _HOUR_US, "d": _DAY_US, "w": 7 * _DAY_US, "mo": 30 * _DAY_US}
+_SECOND_US: Final = UNITS_US["s"]
+_HOUR_US: Final = UNITS_US["h"]
+_DAY_US: Final = UNITS_US["d"]
 _MONDAY_US: Final = -3 * _DAY_US
 """The Monday before 1 January 1970, which was a Thursday."""
-_EVERY: Final = re.compile(r"([1-9][0-9]{0,5})(mo|[mhdw])")
-_SHIFT: Final = re.compile(r"0|[+-]?(?:[0-9]{1,10}[mhdw]){1,4}")
+_MAX_MULTIPLE: Final = 999_999
 _SHORTEST_MONTH_US: Final = 28 * _DAY_US
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
@@ -45,7 +43,7 @@ class Every(NamedTuple):
     @property
     def length_us(self) -> int:
         """The usual length of an interval. A month counts as 30 days."""
-        return self.multiple * _UNITS_US[self.unit]
+        return self.multiple * (30 * _DAY_US if self.unit == "mo" else UNITS_US[self.unit])
 
     def around(self, time_us: int) -> Span:
         """Return the interval that contains `time_us`."""
@@ -128,29 +126,53 @@ class Every(NamedTuple):
 
 def parse_every(text: str, zone: tzinfo = UTC, offset: str | None = None) -> Every:
     """Parse a length such as `15m` or `1mo`, and an offset such as `6h30m` or `-2h`. Raises InvalidRequest."""
-    parts = _EVERY.fullmatch(text)
-    if parts is None:
-        raise InvalidRequest(
-            "every must be a whole number from 1 to 999999 with the unit m (minutes), h, d, w or mo (months), "
-            f"such as 15m or 1d, not {text!r:.40}",
-            pointer="every",
-        )
-    shift_us = 0 if offset is None else _parse_shift(offset)
-    if parts[2] == "mo" and abs(shift_us) >= _SHORTEST_MONTH_US:
+    multiple, unit = parse_length(text)
+    shift_us = 0 if offset is None else parse_shift(offset)
+    if unit == "mo" and abs(shift_us) >= _SHORTEST_MONTH_US:
         raise InvalidRequest(
             "the offset of months must be less than 28 days, or they would begin on varying days: "
             "count back from the next month instead, as in -2d",
             pointer="offset",
         )
-    return Every(int(parts[1]), parts[2], zone, shift_us)
+    return Every(multiple, unit, zone, shift_us)
 
 
-def _parse_shift(text: str) -> int:
-    if not _SHIFT.fullmatch(text):
-        raise InvalidRequest(
-            "offset must be whole numbers with the units m (minutes), h, d or w, "
-            f"such as 6h, 5h45m or -2h, not {text!r:.40}",
-            pointer="offset",
-        )
-    length_us = sum(int(number) * _UNITS_US[unit] for number, unit in re.findall(r"(\d+)(\D)", text))
-    return -length_us if text.startswith("-") else length_us
+def parse_length(text: str) -> tuple[int, str]:
+    """Parse `every` into a multiple of `m`, `h`, `d`, `w` or `mo`. Raises InvalidRequest.
+
+    Years become months. Only what is written in weeks becomes weeks, since those begin on Monday, and `7d` does not.
+    """
+    try:
+        parts = duration_parts(text)
+    except ValueError as error:
+        raise _invalid("every", text, f"{error}. Months of the calendar are written 1mo") from None
+    written = {unit for unit, _ in parts}
+    length_us = sum(part_us for _, part_us in parts)
+    if written <= {"mo", "y"}:
+        units = ["mo"]
+    elif written & {"mo", "y"}:
+        raise _invalid("every", text, "months and years differ in length, so add no other unit to them")
+    else:
+        units = ["w", "d", "h", "m"] if written == {"w"} else ["d", "h", "m"]
+    for unit in units:
+        multiple, rest_us = divmod(length_us, UNITS_US[unit])
+        if not rest_us and 1 <= multiple <= _MAX_MULTIPLE:
+            return multiple, unit
+    raise _invalid(
+        "every", text, f"it must come to 1 to {_MAX_MULTIPLE} whole minutes, hours, days, weeks or months"
+    )
+
+
+def parse_shift(text: str) -> int:
+    """Parse `offset` into microseconds, which are whole minutes. Raises InvalidRequest."""
+    try:
+        shift_us = parse_duration(text, signed=True)
+    except ValueError as error:
+        raise _invalid("offset", text, str(error)) from None
+    if shift_us % UNITS_US["m"]:
+        raise _invalid("offset", text, "it must come to whole minutes, such as 6h, 5h45m or -2h")
+    return shift_us
+
+
+def _invalid(name: str, text: str, advice: str) -> InvalidRequest:
+    return InvalidRequest(f"{name} cannot be {text!r:.40}: {advice}", pointer=name)

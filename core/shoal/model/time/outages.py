@@ -12,8 +12,8 @@ from typing import Final, Literal
 
 import msgspec
 
+from shoal.base.amounts import format_duration
 from shoal.base.clock import Quality
-from shoal.base.text import counted
 from shoal.types import timestamp
 
 BRIEF_MS: Final = 300_000
@@ -92,7 +92,7 @@ def report_of(outage: Outage) -> str | None:
         if not outage.awaits_clock and outage.back_us >= outage.left_us:
             # Signs of life are saved only now and then, so a crash may have come well after the last one.
             roughly = "up to" if outage.cause == "crash" else "about"
-            length = f" for {roughly} {_rounded((outage.back_us - outage.left_us) / 1e6)}"
+            length = f" for {roughly} {format_duration(outage.back_us - outage.left_us, 'us', rounded=True)}"
     report = f"{_CAUSES[outage.cause].format(length=length)}.{since} It works again now"
     if outage.cause == "crash" and outage.in_a_row == TOLD_IN_A_ROW:
         report += (
@@ -100,10 +100,3 @@ def report_of(outage: Outage) -> str | None:
             "Further brief outages are not reported until it has run for an hour"
         )
     return report
-
-
-def _rounded(seconds: float) -> str:
-    for unit, size in (("day", 86_400), ("hour", 3_600), ("minute", 60)):
-        if seconds >= 2 * size:
-            return counted(round(seconds / size), unit)
-    return counted(max(1, round(seconds)), "second")

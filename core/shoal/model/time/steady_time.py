@@ -13,6 +13,7 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 from msgspec import Meta
 
+from shoal.base.amounts import format_duration
 from shoal.base.clock import WallReading
 from shoal.base.findings import Finding
 
@@ -64,9 +65,9 @@ def waiting_reason(clock: ClockState) -> Finding | None:
         what = "removal by age is waiting because the board's clock is not synchronised"
         remedy = "Synchronise it with a time server (NTP), or limit the policy's size as well"
         return Finding("retention-clock", "warning", what, remedy).due_to("retention-clock")
-    hours, minutes = divmod(-(-clock.wait_ms // 60_000), 60)
+    wait = format_duration(-(-clock.wait_ms // 60_000), "m")
     what = (
-        f"removal by age begins in {hours} h {minutes} min of running time, when the board's clock has been "
+        f"removal by age begins in {wait} of running time, when the board's clock has been "
         "synchronised for 24 hours without a jump"
     )
     return Finding("retention-clock", "info", what, "Keep the board running")

@@ -7,10 +7,11 @@ from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from typing import Final, NamedTuple
 
+from shoal.base.amounts import UNITS_US
 from shoal.base.caller_warnings import warn_caller
 from shoal.errors import InvalidRequest, SampledSeriesWarning
 from shoal.model.encoding.names import check_stream_id
-from shoal.model.series.calendar import Every, parse_every
+from shoal.model.series.calendar import Every, parse_every, parse_length, parse_shift
 from shoal.model.series.series import Fields, SeriesQuery, field_path
 from shoal.model.time.timestamps import parse_timestamp
 from shoal.store.api.series import Series, SeriesPoint
@@ -23,12 +24,8 @@ POINTS: Final = 200
 
 _TURN_POINTS: Final = 1_000
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_UNITS: Final = {
-    "w": timedelta(weeks=1),
-    "d": timedelta(days=1),
-    "h": timedelta(hours=1),
-    "m": timedelta(minutes=1),
-}
+_MINUTE: Final = timedelta(minutes=1)
+_WEEK: Final = timedelta(weeks=1)
 
 
 class SeriesRequest(NamedTuple):
@@ -60,26 +57,29 @@ class SeriesRequest(NamedTuple):
         )
 
     def every_text(self) -> str | None:
-        """Return `every` as text. A timedelta gets the largest unit that divides it. Raises InvalidRequest."""
+        """Return `every` as a whole number with one unit, which is how it is sent. Raises InvalidRequest."""
         every = self.every
-        if every is None or isinstance(every, str):
-            return every
-        if isinstance(every, timedelta):
-            for unit, length in _UNITS.items():
-                if every >= length and not every % length:
-                    return f"{every // length}{unit}"
+        if every is None:
+            return None
+        if isinstance(every, timedelta) and every >= _MINUTE and not every % _MINUTE:
+            every = f"{every // _MINUTE}m" if every % _WEEK else f"{every // _WEEK}w"
+        if isinstance(every, str):
+            multiple, unit = parse_length(every)
+            return f"{multiple}{unit}"
         raise InvalidRequest(
             f"every must be a text such as '1h' or '1mo', or a timedelta of whole minutes, not {every!r:.60}",
             pointer="every",
         )
 
     def offset_text(self) -> str | None:
-        """Return `offset` as text. Raises InvalidRequest."""
+        """Return `offset` in minutes, which is how it is sent. Raises InvalidRequest."""
         offset: object = self.offset
-        if offset is None or isinstance(offset, str):
-            return offset
-        if isinstance(offset, timedelta) and not offset % _UNITS["m"]:
-            return f"{offset // _UNITS['m']}m"
+        if offset is None:
+            return None
+        if isinstance(offset, str):
+            return f"{parse_shift(offset) // UNITS_US['m']}m"
+        if isinstance(offset, timedelta) and not offset % _MINUTE:
+            return f"{offset // _MINUTE}m"
         raise InvalidRequest(
             f"offset must be a text such as '6h', or a timedelta of whole minutes, not {offset!r:.60}",
             pointer="offset",

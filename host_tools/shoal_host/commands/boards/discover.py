@@ -13,6 +13,7 @@ import click
 
 from shoal.base.futures import cancel_and_wait
 from shoal.errors import ConfigError
+from shoal_host.arguments.amounts import DurationIn
 from shoal_host.arguments.options import examples, json_option
 from shoal_host.terminal.output import note, print_json, print_table
 from shoal_host.terminal.progress import ProgressBar
@@ -39,7 +40,7 @@ _WITHOUT_SECRET: Final = {"discovery.methods": "mdns"}
 @click.option(
     "--for",
     "listen_s",
-    type=click.FloatRange(0.1, 600),
+    type=DurationIn("s", 0.1, 600),
     metavar="SECONDS",
     help="How long to listen. The default is the beacon interval plus one second.",
 )

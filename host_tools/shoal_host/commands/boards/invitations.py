@@ -13,6 +13,7 @@ import click
 from click.core import ParameterSource
 
 from shoal.errors import ConfigError, InvalidRequest
+from shoal_host.arguments.amounts import DurationIn
 from shoal_host.arguments.options import DIRECTORY, NAME, Target, examples, json_option, target_options
 from shoal_host.terminal.output import note, print_result
 from shoal_host.terminal.prompts import ask_yes_no
@@ -43,7 +44,8 @@ _yes_option: Final = click.option("--yes", is_flag=True, help="Do not ask. For s
 )
 @click.option(
     "--minutes",
-    type=click.FloatRange(0, 1440, min_open=True),
+    type=DurationIn("m", 1 / 60_000, 1440),
+    metavar="MINUTES",
     default=60,
     show_default=True,
     help="How long the invitation is valid.",

@@ -10,7 +10,7 @@ from functools import partial
 import click
 from msgspec.structs import replace
 
-from shoal.base.text import human_bytes
+from shoal.base.amounts import format_size
 from shoal.errors import NotFound, StreamNotFound, StreamTombstoned
 from shoal.model.time.timestamps import EARLIEST_US
 from shoal.store.api import Store
@@ -236,7 +236,7 @@ def _result(done: Scavenged | ScavengedStreams, archive: str | None, *, dry_run:
 def _what(removed: Sequence[Scavenged]) -> str:
     """Describes the removed events or roll-ups."""
     losing = [each for each in removed if each.events or each.roll_ups]
-    size = human_bytes(sum(each.bytes for each in losing))
+    size = format_size(sum(each.bytes for each in losing))
     if intervals := sum(each.roll_ups for each in losing):
         streams = f"{len(losing):,} streams" if len(losing) > 1 else visible(losing[0].stream_id)
         return f"{intervals:,} roll-ups of {streams} ({size})"

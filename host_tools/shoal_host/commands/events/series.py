@@ -19,10 +19,11 @@ from typing import Any, Final
 import click
 from msgspec.structs import replace
 
+from shoal.base.amounts import format_duration
 from shoal.base.csv_text import CsvWriter, wall_clock
 from shoal.errors import SampledSeriesWarning, Timeout
 from shoal.model.series.calendar import Every, parse_every
-from shoal.model.time.timestamps import EARLIEST_US, LATEST_US, Span, duration
+from shoal.model.time.timestamps import EARLIEST_US, LATEST_US, Span
 from shoal.store.api import Series, SeriesPoint, Store
 from shoal.store.common.zones import parse_zone
 from shoal.types import timestamp
@@ -224,7 +225,7 @@ def _remarks(found: Series, field: str) -> Iterator[str]:
     if found.rolled_up_until is not None and found.roll_up_us is not None:
         yield (
             f"until {found.rolled_up_until:%Y-%m-%d %H:%M}, the values come from roll-ups of "
-            f"{duration(found.roll_up_us // 1_000)}, which do not fit into these intervals"
+            f"{format_duration(found.roll_up_us, 'us')}, which do not fit into these intervals"
         )
     if resets := sum(bool(each.reset) for each in found.points):
         yield (

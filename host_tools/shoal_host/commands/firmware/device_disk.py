@@ -10,6 +10,7 @@ from typing import Final
 
 import click
 
+from shoal.base.amounts import format_size
 from shoal.errors import NotFound, Unavailable
 from shoal.firmware.device import ApproveDisk, UsbDisks
 from shoal_host.admin.device_client import DeviceClient, with_device
@@ -82,7 +83,7 @@ async def _await_restart(client: DeviceClient, former_pid: int | None) -> None:
 def _lines(found: UsbDisks) -> Iterator[str]:
     for each in found.disks:
         approved = " (approved)" if each.id == found.approved else ""
-        yield f"{each.id}{approved}: {each.size_bytes / 1e9:.1f} GB, {_NAMES[each.file_system]}, {each.model}"
+        yield f"{each.id}{approved}: {format_size(each.size_bytes)}, {_NAMES[each.file_system]}, {each.model}"
     if found.problem:
         yield f"Problem: {found.problem}"
     elif found.approved:

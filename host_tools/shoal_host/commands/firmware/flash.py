@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from shoal.base.amounts import format_size
 from shoal_host.arguments.options import ca_dir_option, json_option
 from shoal_host.cards.contents import Sectors, image_pieces
 from shoal_host.cards.disks import Disk, writable_disks
@@ -211,6 +212,6 @@ def _write(path: Path, disk: Disk | None, pieces: Sectors, *, quiet: bool) -> di
     seconds = time.monotonic() - started_s
     if not quiet:
         note(
-            one_line(f"{path}: {size / 1e6:.0f} MB written and verified, at {size / 1e6 / seconds:.0f} MB/s")
+            one_line(f"{path}: {format_size(size)} written and verified, at {format_size(size / seconds)}/s")
         )
     return {"target": str(path), "bytes": size, "seconds": seconds}

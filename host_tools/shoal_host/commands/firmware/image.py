@@ -11,6 +11,7 @@ from typing import Final
 import click
 
 import shoal
+from shoal.base.amounts import format_size
 from shoal.base.portable.machine import require_linux
 from shoal.firmware.blocks import CardFile, read_record
 from shoal.firmware.provisioning import Provisioning
@@ -258,7 +259,7 @@ def _show_bundle(file: Path, keys: Path, *, as_json: bool) -> None:
     click.echo(
         one_line(f"{file}: update to version {found.version} for {found.compatible.removeprefix('shoal-')}")
     )
-    click.echo(f"size     {size / 1e6:.0f} MB")
+    click.echo(f"size     {format_size(size)}")
     click.echo(f"data     up to feature level {found.feature_level}")
     if found.interfaces:
         click.echo(f"enables  {', '.join(found.interfaces)}")
@@ -285,7 +286,7 @@ def _show(file: Path, *, as_json: bool) -> None:
         print_json({"file": str(file), "release": release, **facts, "node_id": name, "sha256": digest})
         return
     click.echo(one_line(f"{file}: version {release.version} for {release.board}"))
-    click.echo(f"size     {manifest.size / 1e6:.0f} MB, of which {used / 1e6:.0f} MB are used")
+    click.echo(f"size     {format_size(manifest.size)}, of which {format_size(used)} are used")
     click.echo(f"board    {name or 'not provisioned yet'}")
     if release.interfaces:
         click.echo(one_line(f"enables  {', '.join(release.interfaces)}"))

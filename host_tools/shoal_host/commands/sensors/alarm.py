@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 import click
 import msgspec
 
+from shoal.base.amounts import format_duration
 from shoal.base.findings import command
 from shoal.base.text import counted
 from shoal.features.alarms.rules import (
@@ -24,8 +25,7 @@ from shoal.features.alarms.rules import (
     AlarmRule,
 )
 from shoal.features.alarms.views import Sensors
-from shoal.model.time.timestamps import duration
-from shoal_host.arguments.amounts import DURATIONS_MS, Amount
+from shoal_host.arguments.amounts import Duration
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.selection import type_option
 from shoal_host.terminal.exits import ERROR, exiting_with, one_line
@@ -87,12 +87,12 @@ def alarm() -> None:
 @click.option("--warnings", is_flag=True, help="Fire for warnings too, and not only for critical problems.")
 @click.option(
     "--for",
-    type=Amount("duration", DURATIONS_MS, "10m"),
+    type=Duration(),
     help="How long the condition must hold: 30s, 10m, 2h.",
 )
 @click.option(
     "--remind",
-    type=Amount("duration", DURATIONS_MS, "1d"),
+    type=Duration(),
     help="Repeat the notification at this interval while the alarm fires: 4h, 1d. By default nothing repeats.",
 )
 @click.option(
@@ -145,7 +145,7 @@ def set_(
     given = {option: value for option, value in options.items() if value is not None}
     rule = _rule(kind, given, () if "default" in notify else notify)
     if remind is not None and remind < SHORTEST_REMINDER_MS:
-        raise click.UsageError(f"--remind takes at least {duration(SHORTEST_REMINDER_MS)}")
+        raise click.UsageError(f"--remind takes at least {format_duration(SHORTEST_REMINDER_MS)}")
 
     async def replace(alarms: RemoteAlarms) -> tuple[Alarm | None, Alarm]:
         former = await _find(alarms, name)
@@ -185,7 +185,7 @@ def _dropped(former: Alarm, made: Alarm, *, has_notify: bool) -> Iterator[str]:
     if former.heartbeat and not made.heartbeat:
         yield f"--heartbeat {former.heartbeat}"
     if former.remind_ms and not made.remind_ms:
-        yield f"its reminder (--remind '{duration(former.remind_ms)}')"
+        yield f"its reminder (--remind '{format_duration(former.remind_ms)}')"
 
 
 def _how_to_notify(target: Target) -> str:
@@ -289,7 +289,10 @@ def list_(target: Target, *, as_json: bool) -> None:
 def _described(shown: Alarm) -> str:
     if not shown.remind_ms:
         return shown.description
-    return f"{shown.description} Reminds every {duration(shown.remind_ms).removeprefix('1 ')}."
+    every = format_duration(shown.remind_ms)
+    return (
+        f"{shown.description} Reminds every {every.removeprefix('1 ') if every.count(' ') == 1 else every}."
+    )
 
 
 def _mutes(shown: Alarm) -> list[str]:
@@ -343,7 +346,7 @@ def _states(shown: Alarm) -> list[str]:
     "--for",
     "for_ms",
     required=True,
-    type=Amount("duration", DURATIONS_MS, "2h"),
+    type=Duration(),
     help="How long: 30m, 2h, at most 30d.",
 )
 @click.option("--subject", type=NAME, help="Mute only this sensor or node.")
@@ -355,7 +358,7 @@ def mute(target: Target, name: str, *, for_ms: int, subject: str | None, as_json
     """
     if for_ms > LONGEST_MUTE_MS:
         raise click.UsageError(
-            f"--for takes at most {duration(LONGEST_MUTE_MS)}, so that no mute is forgotten"
+            f"--for takes at most {format_duration(LONGEST_MUTE_MS)}, so that no mute is forgotten"
         )
 
     async def begin(alarms: RemoteAlarms) -> tuple[Alarm, str | None]:

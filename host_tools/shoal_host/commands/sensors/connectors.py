@@ -27,7 +27,7 @@ from shoal.features.connectors.definitions import (
     with_split,
 )
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
-from shoal_host.arguments.amounts import DURATIONS_MS, Amount
+from shoal_host.arguments.amounts import Duration, Size
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.commands.consumers.subscription import parked, replay, skip
 from shoal_host.terminal.exits import ERROR, exiting_with, one_line
@@ -51,19 +51,6 @@ _COUNTS: Final = {"input": ("skipped", "lost"), "output": ("lag", "parked", "los
 
 _name = click.argument("name", metavar="NAME", type=NAME)
 _address = click.argument("address", metavar="[URL]", required=False, envvar=URL_VARIABLE)
-
-
-class _Gather(Amount):
-    """How long messages may wait, in milliseconds."""
-
-    def __init__(self) -> None:
-        super().__init__("duration", DURATIONS_MS, "1s or 0.5s")
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        gather_ms = 0 if value in {"off", "0", "0s"} else super().convert(value, param, ctx)
-        if gather_ms > MAX_GATHER_MS:
-            self.fail(f"{value!r} is too long: give at most {MAX_GATHER_MS // 1000}s", param, ctx)
-        return gather_ms
 
 
 @click.group("input")
@@ -133,13 +120,13 @@ def output() -> None:
 )
 @click.option(
     "--max-message-bytes",
-    type=int,
+    type=Size(),
     help="Discard messages larger than this, and count them as lost. Default: 262144.",
 )
 @click.option(
     "--gather",
     "gather_ms",
-    type=_Gather(),
+    type=Duration("duration", 0, MAX_GATHER_MS),
     help="Let messages wait up to this time, such as 1s, to share a write to the card. Default: off.",
 )
 @target_options

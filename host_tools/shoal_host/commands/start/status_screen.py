@@ -8,7 +8,8 @@ from typing import Any, Final
 
 import click
 
-from shoal.base.text import counted, human_bytes
+from shoal.base.amounts import format_size
+from shoal.base.text import counted
 from shoal_host.commands.start.status_problems import named
 from shoal_host.terminal.exits import one_line
 
@@ -113,7 +114,7 @@ def _disk(disk: dict[str, Any] | None, node_id: str) -> str:
     else:
         forecast = f"full in about {int(days):,} days" if days >= 2 else "full in less than two days"
     where = "" if disk["node"] == node_id else f" (on {disk['node']})"
-    return f"{human_bytes(disk['available_bytes'])} of {human_bytes(disk['total_bytes'])} free, {forecast}{where}"
+    return f"{format_size(disk['available_bytes'])} of {format_size(disk['total_bytes'])} free, {forecast}{where}"
 
 
 def _backup(backup: dict[str, Any] | None, cluster: dict[str, Any], running: list[str]) -> str:

@@ -17,6 +17,7 @@ from shoal.config import load
 from shoal.errors import ConfigError
 from shoal.raft.membership import MEMBERS_MAX
 from shoal.system.log_rate_limit import AUDIT_LOGGER
+from shoal_host.arguments.amounts import DurationIn
 from shoal_host.arguments.options import DEFAULT_URL, data_dir_option, examples, json_option
 from shoal_host.commands.start.up_cluster import UpOptions, up_cluster
 from shoal_host.local.agent import show_readings
@@ -62,7 +63,7 @@ _AUDIT: Final = re.compile(
 @click.option("--agent", is_flag=True, help="Append this machine's readings once a second, and show them.")
 @click.option(
     "--interval",
-    type=click.FloatRange(0.1, 86_400),
+    type=DurationIn("s", 0.1, 86_400),
     default=1.0,
     show_default=True,
     metavar="SECONDS",

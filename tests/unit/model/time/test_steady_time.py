@@ -35,7 +35,7 @@ def test_a_jump_at_a_restart_begins_the_24_hours_again(jump_h: int) -> None:
     observed, _ = boot(None, 0, 100)
     _, state = boot(observed, 100 + jump_h, 23)
     assert (state.steady_us, state.wait_ms) == (None, HOUR_MS)
-    assert "1 h 0 min" in str(waiting_reason(state))
+    assert "in 1 hour of" in str(waiting_reason(state))
 
 
 def test_a_clock_that_gains_weeks_at_each_restart_is_not_followed_within_a_day() -> None:
