@@ -42,7 +42,6 @@ from shoal.model.rows import CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, Row
 from shoal.model.series.roll_ups import row_start
 from shoal.model.series.roll_ups_codec import (
     MAX_ROW_BYTES,
-    TIMED_VERSION,
     VERSION,
     Cell,
     Content,
@@ -94,13 +93,12 @@ def merge(
     existing: Iterable[RollUp],
     events: Iterable[Row],
     interval_us: int,
-    version: int = VERSION,
     sieves: Sieves = lambda _: None,
 ) -> Merged:
     """Add events of one stream to its rows, and return one new row for each start in `touched`.
 
     `existing` must include the stored rows with these starts and this interval. Others are ignored. Raises
-    DatabaseCorrupt if one that is needed is damaged. `version` is the format to write.
+    DatabaseCorrupt if one that is needed is damaged.
     """
     stored = {row.start_us: row for row in existing if row.interval_us == interval_us}
     by_row = defaultdict(list)
@@ -110,8 +108,8 @@ def merge(
     left_out: set[str] = set()
     for start_us, row_events in by_row.items():
         content = Reader(stored[start_us]).content() if start_us in stored else Content({}, {}, {})
-        _add(content, row_events, interval_us, version, cache(sieves), left_out)
-        rows.append(_fitted(start_us, interval_us, content, version, left_out))
+        _add(content, row_events, interval_us, cache(sieves), left_out)
+        rows.append(_fitted(start_us, interval_us, content, left_out))
     return Merged(rows, tuple(sorted(left_out)[:REPORTED_FIELDS]), len(left_out))
 
 
@@ -134,6 +132,7 @@ def drop_before(row: RollUp, before_us: int) -> RollUp | None:
         if each[-1][0] >= first_us
     }
     rest = Content(columns, lost, blanks)
+    # The row keeps its format. In a later one, the intervals that stay would take more space, and might not fit.
     return encode(row.start_us, row.interval_us, rest, reader.version) if any(rest) else None
 
 
@@ -141,7 +140,6 @@ def _add(
     content: Content,
     events: Sequence[Row],
     interval_us: int,
-    version: int,
     sieves: Sieves,
     left_out: set[str],
 ) -> None:
@@ -157,8 +155,7 @@ def _add(
     _sift(readings, sieves)
     admitted = admit(content.columns, readings, left_out)
     _continue_nested(content, admitted)
-    # The formats up to `TIMED_VERSION` cannot store blanks.
-    blanks = _all_blanks(content, readings, admitted, sieves) if version > TIMED_VERSION else {}
+    blanks = _all_blanks(content, readings, admitted, sieves)
     by_interval = defaultdict(list)
     for reading in readings:
         by_interval[reading.clock_us // interval_us * interval_us].append(reading)
@@ -368,9 +365,9 @@ def _shortened(key: Key, cell: Cell, most: int, left_out: set[str]) -> Cell:
     return cell._replace(lows=cell.lows[:most], highs=cell.highs[:most])
 
 
-def _fitted(start_us: int, interval_us: int, content: Content, version: int, left_out: set[str]) -> RollUp:
+def _fitted(start_us: int, interval_us: int, content: Content, left_out: set[str]) -> RollUp:
     """Encode a row. If it is too large, give up blanks and further extremes, then whole columns, states first."""
-    row = encode(start_us, interval_us, content, version)
+    row = encode(start_us, interval_us, content, VERSION)
     if len(row.data) <= MAX_ROW_BYTES:
         return row
     columns = {
@@ -380,7 +377,7 @@ def _fitted(start_us: int, interval_us: int, content: Content, version: int, lef
         )
     }
     while (
-        len((row := encode(start_us, interval_us, Content(columns, content.lost, {}), version)).data)
+        len((row := encode(start_us, interval_us, Content(columns, content.lost, {}), VERSION)).data)
         > MAX_ROW_BYTES
     ):
         # `popitem` takes the columns that were sorted last. A sixteenth goes at once, since each try encodes the row.
