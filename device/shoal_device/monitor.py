@@ -35,8 +35,6 @@ FATAL_ERRORS = (InvalidRequest, Unauthorized, Forbidden, NotFound, StreamTombsto
 BACKOFF_FIRST_S = 0.25
 BACKOFF_MAX_S = 10.0
 FINAL_FLUSH_S = 2.0
-RETRY_OCCURRED_AT_MS = 3_600_000
-"""If the store refuses `occurred_at` because of its feature level, the agent omits that field for this long."""
 FIRST_READING_MS = 100
 """The delay before the first reading. It is shorter than an interval, but long enough to measure CPU usage."""
 
@@ -124,41 +122,11 @@ class Outbox:
         return msgspec.structs.replace(event, data={**event.data, "measurements_dropped": {"$sum": dropped}})
 
 
-class OccurredAtFallback:
-    """Appends events with `occurred_at`, and falls back to omitting that field if the store refuses it.
-
-    Once a batch was sent without the field, its retries omit it too, so that the store recognises them as duplicates.
-    """
-
-    def __init__(self, sink: Sink, clock: Clock) -> None:
-        self._sink = sink
-        self._clock = clock
-        self._without_until_ms: int | None = None
-        self._sent_without: str | None = None
-        """The id of the first event in the latest batch that was sent without `occurred_at`."""
-
-    async def append(self, stream_id: str, expected_version: int, events: Sequence[NewEvent]) -> int:
-        """Append through the wrapped sink."""
-        first = events[0].event_id
-        now_ms = self._clock.monotonic_ms()
-        refuses = self._without_until_ms is not None and now_ms < self._without_until_ms
-        if not refuses and first != self._sent_without:
-            try:
-                return await self._sink.append(stream_id, expected_version, events)
-            except InvalidRequest as error:
-                if not (error.pointer or "").endswith("occurred_at"):
-                    raise
-                self._without_until_ms = now_ms + RETRY_OCCURRED_AT_MS
-        self._sent_without = first
-        plain = [msgspec.structs.replace(event, occurred_at=None) for event in events]
-        return await self._sink.append(stream_id, expected_version, plain)
-
-
 class Monitor:
     """Takes readings and appends them until `stop` is called."""
 
     def __init__(self, sink: Sink, settings: Settings, dependencies: Dependencies) -> None:
-        self._sink = OccurredAtFallback(sink, dependencies.clock)
+        self._sink = sink
         self._settings = settings
         self._dependencies = dependencies
         self._outbox = Outbox(settings.capacity, settings.batch_events)

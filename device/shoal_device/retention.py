@@ -61,7 +61,7 @@ class DefaultRetention:
         try:
             self._done = await self._set()
         except (Forbidden, InvalidRequest, NotFound) as error:
-            # The token lacks the permission, or the node's release or feature level is too old for retention.
+            # The token lacks the permission, the store has too many policies, or it does not exist.
             self._warn_once(str(error))
         return self._done
 

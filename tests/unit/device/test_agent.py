@@ -18,7 +18,6 @@ from shoal.errors import (
     EventDeleted,
     EventIdReused,
     Forbidden,
-    InvalidRequest,
     ShoalError,
     Timeout,
     Unreachable,
@@ -27,10 +26,8 @@ from shoal.types import NewEvent
 from shoal_device import agent, readings
 from shoal_device.monitor import (
     FINAL_FLUSH_S,
-    RETRY_OCCURRED_AT_MS,
     Dependencies,
     Monitor,
-    OccurredAtFallback,
     Outbox,
     Settings,
 )
@@ -234,47 +231,6 @@ async def test_readings_have_no_occurred_at_while_the_clock_is_not_synchronised(
         harness.time.quality = "rtc"
         await harness.time.advance(3_000)
         assert [event.occurred_at is None for event in harness.stream.events] == [False, True, True, True]
-
-
-class Level1Stream(MemoryStream):
-    """Refuses events with `occurred_at` until feature level 2 is confirmed."""
-
-    confirmed = False
-
-    async def append(self, stream_id: str, expected_version: int, events: Sequence[NewEvent]) -> int:
-        if not self.confirmed and any(event.occurred_at is not None for event in events):
-            self.appends += 1
-            raise InvalidRequest("occurred_at needs feature level 2", pointer="/events/0/occurred_at")
-        return await super().append(stream_id, expected_version, events)
-
-
-@pytest.mark.slow
-async def test_a_store_before_its_update_is_confirmed_gets_readings_without_times() -> None:
-    stream = Level1Stream()
-    async with running(stream) as harness:
-        await harness.time.advance(10_000)
-        assert stream.numbers() == list(range(11))
-        assert stream.appends == 12  # refused once
-        stream.confirmed = True
-        stream.failures = [Timeout("no answer", outcome="unknown")]
-        await harness.time.advance(RETRY_OCCURRED_AT_MS)
-        assert stream.numbers() == list(range(11 + RETRY_OCCURRED_AT_MS // 1000))
-        assert stream.events[-12].occurred_at is None
-        assert stream.events[-1].occurred_at is not None
-
-
-async def test_a_batch_that_was_sent_without_times_is_repeated_without_them() -> None:
-    stream, time = Level1Stream(), VirtualTime()
-    sink, batch = OccurredAtFallback(stream, time), [NewEvent("e", {}, event_id="0", occurred_at=1)]
-    stream.failures = [Timeout("no answer", outcome="unknown")]
-    with pytest.raises(Timeout):
-        await sink.append("board-n1", -2, batch)
-    stream.confirmed = True
-    time.now_ms += RETRY_OCCURRED_AT_MS
-    sent = list[Sequence[NewEvent]]()
-    stream._store = lambda _stream_id, events: sent.append(events)  # type: ignore[method-assign]
-    await sink.append("board-n1", -2, batch)
-    assert sent[0][0].occurred_at is None
 
 
 async def test_a_lost_response_causes_no_duplicate() -> None:
