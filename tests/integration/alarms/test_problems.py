@@ -10,9 +10,8 @@ from click.testing import CliRunner
 from shoal.base.findings import Finding
 from shoal.testing.clock import FakeClock
 from shoal_host.group import main
-from tests.support.fixtures.alarms import hurry, set_alarm, stepped, webhook
+from tests.support.fixtures.alarms import hurry, stepped, webhook
 from tests.support.fixtures.cluster import in_process_cluster
-from tests.support.fixtures.http_node import running_node
 
 CRITICAL, ALL = {"kind": "problem"}, {"kind": "problem", "warnings": True}
 
@@ -81,16 +80,6 @@ async def test_the_owner_hears_of_a_job_that_fails_on_a_follower(tmp_path, monke
         assert "Check the disk" in text
         failures.clear("the chore")
         assert (await next_about("chore")).startswith("[over]")
-
-
-async def test_an_old_client_cannot_save_the_stand_in_over_the_alarm(tmp_path):
-    async with running_node(tmp_path) as node:
-        await set_alarm(node, "trouble", ALL)
-        (listed,) = (await node.call("GET", "/v1/alarms")).json["alarms"]
-        assert (listed["problem"], listed["full_condition"]) == (ALL, None)
-        assert (
-            await node.call("PUT", "/v1/alarms/trouble", {"condition": listed["condition"]})
-        ).status == 400
 
 
 @pytest.mark.parametrize(

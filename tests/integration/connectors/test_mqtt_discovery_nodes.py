@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import sys
-from subprocess import check_output
 
 import pytest
 
-from shoal.model.machine.feature_levels import LATEST_LEVEL
 from tests.integration.connectors.test_mqtt import broker  # noqa: F401 - a fixture
 from tests.integration.connectors.test_mqtt_discovery import described, short_waits, source  # noqa: F401 - fixtures
 from tests.released.test_alarms_of_releases import released_node
-from tests.released.test_connectors_of_releases import OLD_LISTING
 from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.http_node import running_node
-from tests.support.released.build import NoHistory, build, environ_of
+from tests.support.released.build import NoHistory, build
 from tests.support.waiting import eventually
 
 # ruff: noqa: F811 - the imported fixtures are arguments of the tests
@@ -107,7 +103,6 @@ async def test_the_input_of_a_release_gains_discovery_and_stores_each_message_on
     await send(broker, ("a/state", "3"), retain=True)
     async with running_node(tmp_path / "board") as node:
         await until_running(node)
-        assert (await node.call("POST", "/v1/cluster/confirm", {"level": LATEST_LEVEL})).status == 200
         await set_input(node, url=broker.url, topics=["a/#"], discover=True)
         await until_running(node, topics=2)
         await until_shown(node, a=("A", 3, "W"), b=("B", 2, "V"))
@@ -116,6 +111,11 @@ async def test_the_input_of_a_release_gains_discovery_and_stores_each_message_on
         await send(broker, ("a/other", "4"), ("a/state", "5"), ("b/state", "6"))
         await until_shown(node, a=("A", 5, "W"), b=("B", 6, "V"))
         await until_stored(node, 0, 1, 2, 3, 5, 6)
-        command = [sys.executable, "-c", OLD_LISTING, node.url]
-        listed = await asyncio.to_thread(check_output, command, env=environ_of(release), text=True)
-        assert listed == "['home']\n"
+
+
+@pytest.mark.parametrize("sent", [{"discover": True}, {"topics": ["$discover"]}], ids=["option", "stand-in"])
+async def test_an_input_without_topics_is_listed_with_none(tmp_path, broker, sent):
+    async with running_node(tmp_path) as node:
+        await set_input(node, url=broker.url, **sent)
+        (listed,) = (await node.call("GET", "/v1/inputs")).json["inputs"]
+        assert (listed["topics"], listed["discover"]) == ([], True)

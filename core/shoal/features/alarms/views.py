@@ -15,7 +15,6 @@ from shoal.features.alarms.rules import (
     AlarmRule,
     ProblemCondition,
     UnchangedCondition,
-    at_level_2,
     describe,
 )
 from shoal.observe.locality import about_url
@@ -24,8 +23,6 @@ from shoal.outbound.views import TargetResult
 from shoal.types import timestamp
 
 _SUBJECTS_NAMED: Final = 3
-_OWN_FIELDS: Final[Mapping[type, str]] = {ProblemCondition: "problem", UnchangedCondition: "unchanged"}
-"""The fields of a listed `Alarm` that hold the conditions of these kinds."""
 
 Status = Literal["firing", "over", "test"]
 
@@ -103,10 +100,8 @@ class Alarm(msgspec.Struct, frozen=True):
     `delivery_error` says why notifications cannot be delivered. `warning` says why the alarm may fail to fire, for
     example because it has seen no value. `past` lists the latest incidents that have ended, oldest first.
 
-    Older clients cannot parse the field `equals` of a value condition, or the field `types` of a silence condition. In
-    a list of alarms, `condition` therefore omits these two fields. If one was omitted, `full_condition` holds the
-    complete condition. Nor can they parse the kinds `problem` and `unchanged`, so a list has such a condition in the
-    field of that name, and only a stand-in in `condition`.
+    Only a leader of release 0.10.0 fills in `full_condition`, `problem` or `unchanged`, and only in a list. That field
+    then has the true condition, and `condition` a stand-in.
     """
 
     name: str
@@ -128,18 +123,10 @@ class Alarm(msgspec.Struct, frozen=True):
     mutes: list[Mute] | msgspec.UnsetType = msgspec.UNSET
     unchanged: UnchangedCondition | msgspec.UnsetType = msgspec.UNSET
 
-    def listed(self) -> Alarm:
-        """Return the form for a list, which the clients of all releases can read."""
-        # `at_level_2` leaves out or replaces what the clients of feature level 2 cannot parse.
-        if (reduced := at_level_2(self.condition)) == self.condition:
-            return self
-        field = _OWN_FIELDS.get(type(self.condition), "full_condition")
-        return msgspec.structs.replace(self, condition=reduced, **{field: self.condition})
-
     def complete(self) -> Alarm:
-        """Undo `listed`."""
+        """Return the alarm with its true `condition`, also if a leader of release 0.10.0 has listed it."""
         condition = self.problem or self.unchanged or self.full_condition or self.condition
-        unset = dict.fromkeys(_OWN_FIELDS.values(), msgspec.UNSET)
+        unset = dict.fromkeys(("problem", "unchanged"), msgspec.UNSET)
         return msgspec.structs.replace(self, condition=condition, full_condition=None, **unset)
 
 
@@ -217,7 +204,7 @@ def of_alarm(store: str, alarm: Mapping[str, Any], *, misses_values: bool) -> It
     def finding(kind: str, level: Level, what: str, remedy: str, subject: str = name) -> Finding:
         return Finding(kind, level, f"{label(store, 'alarm', name)} {what}", remedy, subject).in_store(store)
 
-    # A `problem` alarm only repeats other findings.
+    # A `problem` alarm only repeats other findings. Release 0.10.0 lists its condition under "problem".
     if alarm["firing"] and (alarm.get("problem") or alarm["condition"])["kind"] != "problem":
         shown = [
             each.get("latest", each["message"]) + (" (muted)" if "muted_until" in each else "")

@@ -22,7 +22,6 @@ from shoal.errors import InvalidRequest, ShoalError, Unavailable
 from shoal.features.connectors.advice import warnings_about
 from shoal.features.connectors.connector import Connector, ConnectorContext, ConnectorError
 from shoal.features.connectors.definitions import (
-    DISCOVERED,
     Definition,
     InputDefinition,
     Kind,
@@ -204,9 +203,6 @@ class RunningConnector:
     async def view(self) -> Input | Output:
         """Return the connector's definition and status for API responses, with the URL's secrets hidden."""
         fields = asdict(self.definition) | {"url": hide_secrets(self.definition.url)}
-        # An input without topics of its own lists a stand-in for those that it discovers.
-        if fields.get("topics") == ():
-            fields["topics"] = (DISCOVERED,)
         view = Input if isinstance(self.definition, InputDefinition) else Output
         status = await self.status()
         warnings = [*status.warnings, *warnings_about(self.definition)]

@@ -62,9 +62,9 @@ class Last(NamedTuple):
 class Topics(msgspec.Struct):
     """The last messages by the digest of their topic.
 
-    Changes apply only to a table of the same `generation`. An earlier release does not record changes, so a new
-    generation begins whenever such a release has stored a batch. `repeated` counts the entries that batches have
-    saved again unchanged since the table was written.
+    Changes apply only to a table of the same `generation`. A new generation begins if the last stored batch has
+    no changes of this input. `repeated` counts the entries that batches have saved again unchanged since the table
+    was written.
     """
 
     generation: str = ""
@@ -79,7 +79,6 @@ def short_digest(content: bytes) -> str:
 
 def packed(document: msgspec.Struct, *, sparing: bool) -> bytes:
     """Return a document as JSON. With `sparing` it is compressed."""
-    # Older releases cannot read the compressed form, but every release that knows `gather_ms` can.
     content = msgspec.json.encode(document)
     return zlib.compress(content) if sparing else content
 

@@ -4,7 +4,7 @@ import { status } from "../status.js";
 import { valueText } from "./sensors.js";
 import { matches, sameField } from "./series.js";
 
-/** The real condition of a listed alarm, whose `condition` may be a stand-in for earlier clients. */
+/** The true condition of a listed alarm. A leader of release 0.10.0 may list a stand-in as `condition`. */
 export const conditionOf = (alarm) => alarm.problem ?? alarm.unchanged ?? alarm.full_condition ?? alarm.condition;
 
 export const watchesStreams = (alarm) => ["value", "unchanged", "silent"].includes(conditionOf(alarm).kind);

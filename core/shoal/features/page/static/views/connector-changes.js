@@ -8,7 +8,7 @@ const CREDENTIALS = /^([^/]*:\/\/)([^/?]*@)/;
 /** The node may wait for the other system. */
 export const SLOW = { timeoutMs: 30_000 };
 
-/** The API lists an input that has only discovered topics with a placeholder. */
+/** A leader of release 0.10.0 lists an input that has only discovered topics with a placeholder. */
 export const ownTopics = (topics) => topics.filter((each) => each !== "$discover");
 export const hasLogin = (url) => CREDENTIALS.test(url);
 export const withoutLogin = (url) => url.replace(CREDENTIALS, "$1");
