@@ -165,7 +165,7 @@ def nothing_blocks_the_loop() -> Iterator[BlockBuster]:
             blockbuster.functions[f"os.{name}"] = call.activate()
         for name in ("apsw.Connection.execute", "apsw.Cursor.execute", "apsw.Cursor.executemany"):
             call = BlockBusterFunction(None, name, scanned_modules=OURS)
-            call.can_block_in("shoal/testing/inline_worker.py", {"submit"})
+            call.can_block_in("tests/support/fakes/inline_worker.py", {"submit"})
             call.can_block_in("shoal/testing/memory_backend.py", {"__init__", "apply", "fetch", "run"})
             blockbuster.functions[name] = call.activate()
         # `bytes_written` reads a file in /proc, which never waits for a disk.

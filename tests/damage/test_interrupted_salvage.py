@@ -21,8 +21,9 @@ from shoal.storage import node_setup
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.verify import verify
 from shoal.system import ownership
-from shoal.testing import PowerCutDisk, build_image, images
 from tests.damage.worn_store import EVENTS, make_store, zero_a_page
+from tests.support.disk.power_cut import PowerCutDisk
+from tests.support.disk.power_cut_images import build_image, images
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.nodes import FailingFiles
 from tests.support.processes.shoald import clean_environ, shoald_command

@@ -16,7 +16,7 @@ from msgspec import structs
 from shoal.config import Config
 from shoal.node.node import Node
 from shoal.storage.transfer.backup_file import BackupFile
-from shoal.testing.power_cut import scratch_root
+from tests.support.disk.power_cut import scratch_root
 from tests.support.fixtures.backups import back_up, restored
 from tests.support.fixtures.nodes import everything, opened, small
 from tests.support.power_cut.model import Model

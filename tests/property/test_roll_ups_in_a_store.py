@@ -23,10 +23,10 @@ from shoal.model.series.runs import RunMark
 from shoal.server.shoald import Shoald
 from shoal.storage.dependencies import Dependencies
 from shoal.testing.clock import FakeClock
-from shoal.testing.power_cut import PowerCutDisk
-from shoal.testing.power_cut_images import build_image
 from shoal.types import ANY_VERSION, CBOR, NewEvent
 from tests.support.counters import added, falls
+from tests.support.disk.power_cut import PowerCutDisk
+from tests.support.disk.power_cut_images import build_image
 from tests.support.fixtures.http_node import HttpNode, configured
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
 

@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 from blockbuster import BlockBuster
 
-from shoal.testing.power_cut import scratch_root
 from tests.support.damage.cases import FEW_PLACES, Case, Outcome, draw, outcome_of
 from tests.support.damage.harm import BLOCK, Harm
 from tests.support.damage.oracle import Oracle, state_of
 from tests.support.damage.past import Past, live
+from tests.support.disk.power_cut import scratch_root
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
 
 PASTS = 4

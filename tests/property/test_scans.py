@@ -22,8 +22,8 @@ from shoal.model.time.corrections import Correction
 from shoal.sensors.latest.reading import latest_values
 from shoal.store.common.pages import following
 from shoal.store.common.ports import Relation, Scope, StreamSearch
-from shoal.testing.power_cut import scratch_root
 from shoal.types import CBOR, Event, NewEvent, timestamp
+from tests.support.disk.power_cut import scratch_root
 from tests.support.fixtures.nodes import commit, opened, small
 from tests.support.series_oracle import number_at
 

@@ -23,8 +23,8 @@ from shoal.model.series.series import Fields, SeriesQuery
 from shoal.model.time.corrections import Correction
 from shoal.storage.series import series_chunks, summaries, summaries_db
 from shoal.store.common.ports import Scope
-from shoal.testing.power_cut import scratch_root
 from shoal.types import ANY_VERSION, CBOR, Event, NewEvent, timestamp
+from tests.support.disk.power_cut import scratch_root
 from tests.support.fixtures.nodes import commit, opened, small
 from tests.support.series_oracle import summary_of
 

@@ -1,18 +1,4 @@
-"""Fakes, fault injection and consistency checkers, for users' tests, `shoal lab` and the benchmark.
+"""Fakes for the tests of programs that use shoal: a store in memory, a clock, and an unreliable link.
 
 A node never imports this package. Helpers that only shoal's own tests need belong in `tests/support`.
 """
-
-from shoal.testing.power_cut import PowerCutDisk, RecordingFiles, scratch_root
-from shoal.testing.power_cut_images import Image, build_image, images
-from shoal.testing.write_log import WriteLog
-
-__all__ = [
-    "Image",
-    "PowerCutDisk",
-    "RecordingFiles",
-    "WriteLog",
-    "build_image",
-    "images",
-    "scratch_root",
-]

@@ -17,7 +17,7 @@ import aiohttp
 from shoal.client.problems import error_of
 from shoal.errors import ShoalError, Unavailable
 from shoal.security.tokens import TokenFile
-from shoal.testing.faulty_files import DiskFaults, FaultFile
+from shoal_host.lab.faulty_files import DiskFaults, FaultFile
 from shoal_host.lab.network import Network
 from shoal_host.local.children import Child, poll
 from shoal_host.local.cluster import leader_index

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable
 
 from shoal.config import DEFAULT_JETSTREAM_CLUSTER
-from shoal.testing.faulty_files import DiskFaults
 from shoal_host.lab.cluster import LabCluster
+from shoal_host.lab.faulty_files import DiskFaults
 from shoal_host.lab.replacement import Replacer
 from shoal_host.lab.schedule import NATS_KINDS, Fault
 from shoal_host.local.nats_servers import NatsServer, NatsServers

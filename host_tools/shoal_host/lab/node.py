@@ -23,7 +23,7 @@ from shoal.base.address import split_address
 from shoal.errors import ConfigError
 from shoal.node.node import Dependencies
 from shoal.server import shoald
-from shoal.testing.faulty_files import FaultFile, FaultyFiles
+from shoal_host.lab.faulty_files import FaultFile, FaultyFiles
 
 _CLONE_NEWNET: Final = 0x40000000
 _PR_SET_PDEATHSIG: Final = 1

@@ -20,10 +20,10 @@ from shoal.storage.disk.files import RealFiles
 from shoal.storage.disk.marked import MARKER
 from shoal.store.streams import scavenging
 from shoal.testing.clock import FakeClock
-from shoal.testing.power_cut import PowerCutDisk
-from shoal.testing.power_cut_images import images
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.archives import archived, disk, first_version, with_archives
+from tests.support.disk.power_cut import PowerCutDisk
+from tests.support.disk.power_cut_images import images
 from tests.support.fixtures.nodes import events, inline, opened
 
 MOVE: dict[str, Any] = {"keep_versions": 1, "require_snapshot": False, "archive": "usb"}

@@ -26,10 +26,10 @@ from shoal.storage.disk.files import RealFiles
 from shoal.storage.disk.marked import MARKER, marked_device
 from shoal.storage.engine.damage import Damage
 from shoal.testing.clock import FakeClock
-from shoal.testing.power_cut import PowerCutDisk
-from shoal.testing.power_cut_images import build_image
 from shoal.types import ANY_VERSION
 from tests.support.backup_directories import content_of, one_round
+from tests.support.disk.power_cut import PowerCutDisk
+from tests.support.disk.power_cut_images import build_image
 from tests.support.fixtures.nodes import events, everything, opened, small
 from tests.support.waiting import eventually
 

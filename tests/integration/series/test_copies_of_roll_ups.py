@@ -16,9 +16,10 @@ from shoal.node import erasure
 from shoal.node.node import Dependencies
 from shoal.storage.tables import roll_ups_db
 from shoal.store.reads.stream_reads import live_head
-from shoal.testing import PowerCutDisk, images
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION
+from tests.support.disk.power_cut import PowerCutDisk
+from tests.support.disk.power_cut_images import images
 from tests.support.erasure import SECRET, erased, holders
 from tests.support.fixtures.backups import back_up, restored
 from tests.support.fixtures.cluster import in_process_cluster, voters

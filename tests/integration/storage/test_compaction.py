@@ -25,9 +25,10 @@ from shoal.storage.tables.related_index import unindexed_through
 from shoal.storage.tables.schema import STORE_MIGRATIONS
 from shoal.storage.transfer.compaction import COPY
 from shoal.storage.transfer.install import Install, write_intent
-from shoal.testing import PowerCutDisk, images
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent
+from tests.support.disk.power_cut import PowerCutDisk
+from tests.support.disk.power_cut_images import images
 from tests.support.fixtures.backups import back_up, restored
 from tests.support.fixtures.nodes import commit, events, everything, opened, small, while_healthy
 from tests.support.roll_up_rows import hour, keep_roll_ups, roll_up, stored

@@ -19,9 +19,10 @@ from shoal.storage.engine import sweep
 from shoal.storage.engine.damage import Damage
 from shoal.storage.tables.database import Database, open_connection
 from shoal.storage.tables.oversized import placeholder
-from shoal.testing import PowerCutDisk, build_image, images
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent
+from tests.support.disk.power_cut import PowerCutDisk
+from tests.support.disk.power_cut_images import build_image, images
 from tests.support.erasure import SECRET, erased, fill, holders
 from tests.support.fixtures.nodes import FailingFiles, commit, events, everything, opened, small
 from tests.support.waiting import containing, eventually

@@ -23,7 +23,8 @@ from shoal.raft.log import Kind
 from shoal.storage.disk.files import Files, RealFiles
 from shoal.storage.journal.journal import Journal, open_journal
 from shoal.storage.journal.segment import HEADER_BYTES, Identity, record_bytes
-from shoal.testing import PowerCutDisk, build_image
+from tests.support.disk.power_cut import PowerCutDisk
+from tests.support.disk.power_cut_images import build_image
 from tests.support.power_cut.check import SEGMENT_BYTES
 from tests.support.power_cut.jobs import IMAGES_AFTER, Job, Outcome, log_shape, replay, run
 from tests.support.power_cut.mutants import MUTANTS

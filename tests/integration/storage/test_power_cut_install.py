@@ -20,9 +20,9 @@ from shoal.raft.log import HardState
 from shoal.storage.journal.journal import Journal
 from shoal.storage.transfer import importer, install
 from shoal.storage.transfer.incoming_generation import IncomingGeneration
-from shoal.testing import Image, PowerCutDisk, WriteLog, build_image, images
-from shoal.testing.power_cut import scratch_root
-from shoal.testing.write_log import Note
+from tests.support.disk.power_cut import PowerCutDisk, scratch_root
+from tests.support.disk.power_cut_images import Image, build_image, images
+from tests.support.disk.write_log import Note, WriteLog
 from tests.support.power_cut.install import FED, Installed, check_image, open_target, record, verified
 from tests.support.simulation.seeds import FIRST_SEED, quick_first
 

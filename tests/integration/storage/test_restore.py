@@ -21,8 +21,8 @@ from shoal.node.node import Dependencies, Node
 from shoal.storage.disk.generation import CURRENT, FIRST_GENERATION, RESTORING
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.storage.verify import verify
-from shoal.testing import PowerCutDisk, build_image, images
-from shoal.testing.power_cut import scratch_root
+from tests.support.disk.power_cut import PowerCutDisk, scratch_root
+from tests.support.disk.power_cut_images import build_image, images
 from tests.support.fixtures.backups import back_up, fill, restored
 from tests.support.fixtures.nodes import FailingFiles, everything, opened, small
 

@@ -16,8 +16,8 @@ from typing import Any, Final
 import apsw
 
 from shoal.storage.journal.segment import HEADER_BYTES, RECORD_OVERHEAD, scan
-from shoal.testing.power_cut import scratch_root
 from tests.support.damage.past import Image, Past
+from tests.support.disk.power_cut import scratch_root
 
 PAGE: Final = 4096
 _WAL_HEADER, _FRAME_HEADER = 32, 24

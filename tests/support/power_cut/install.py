@@ -8,7 +8,9 @@ from typing import Any, NamedTuple
 from shoal.model.machine.commands import CreateStore
 from shoal.raft.log import HardState
 from shoal.storage.verify import verify
-from shoal.testing import Image, PowerCutDisk, WriteLog
+from tests.support.disk.power_cut import PowerCutDisk
+from tests.support.disk.power_cut_images import Image
+from tests.support.disk.write_log import WriteLog
 from tests.support.fixtures.transfers import RECEIVER, StorageNode, append, chunks, copy, feed, fill, proposal
 
 SEGMENT_BYTES = 16 * 1024

@@ -25,10 +25,11 @@ from shoal.storage.recovery import Opened
 from shoal.storage.tables import database
 from shoal.storage.tables.database import Database
 from shoal.storage.transfer import compaction
-from shoal.testing import Image, PowerCutDisk, WriteLog, build_image, images, scratch_root
 from shoal.testing.clock import FakeClock
-from shoal.testing.inline_worker import InlineWorker
-from shoal.testing.write_log import Note, Write
+from tests.support.disk.power_cut import PowerCutDisk, scratch_root
+from tests.support.disk.power_cut_images import Image, build_image, images
+from tests.support.disk.write_log import Note, Write, WriteLog
+from tests.support.fakes.inline_worker import InlineWorker
 from tests.support.power_cut import mutants
 from tests.support.power_cut.check import (
     COMMIT_ROWS,

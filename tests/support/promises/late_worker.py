@@ -8,7 +8,7 @@ from collections import deque
 from typing import Final
 
 from shoal.storage.disk.workers import Done, Job
-from shoal.testing.inline_worker import InlineWorker
+from tests.support.fakes.inline_worker import InlineWorker
 
 DELAYS_S: Final = (0, 0, 0, 0.001, 0.003, 0.01)
 

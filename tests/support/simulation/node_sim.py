@@ -30,8 +30,8 @@ from shoal.storage.tables.deletions_db import DELETION_COLUMNS
 from shoal.store.common.ports import Proposed
 from shoal.testing.history import History, HistoryEvent
 from shoal.testing.history_checks import check
-from shoal.testing.power_cut import scratch_root
 from shoal.types import EventFilter
+from tests.support.disk.power_cut import scratch_root
 from tests.support.fixtures.nodes import small
 from tests.support.simulation.node_sim_clients import (
     DELETED,

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from shoal.errors import ShoalError
 from shoal.raft.errors import ChangeRefused
-from shoal.testing.faulty_files import DiskFaults
+from shoal_host.lab.faulty_files import DiskFaults
 from tests.support.simulation.sim_loop import SimLoop
 from tests.support.simulation.sim_network import SimNetwork
 from tests.support.simulation.sim_node import SimNode

@@ -19,7 +19,7 @@ from shoal.raft import replication
 from shoal.raft.messages import Ready
 from shoal.store.pipeline.forwarding import Forwarding
 from shoal.store.pipeline.sequencer import Sequencer
-from shoal.testing.power_cut import RecordingFiles
+from tests.support.disk.power_cut import RecordingFiles
 
 
 def _one_is_a_quorum(_configuration: Any, matched: Any) -> int:

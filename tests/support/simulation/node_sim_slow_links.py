@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final, Literal
 
 from shoal.errors import ShoalError
-from shoal.testing.power_cut import scratch_root
 from shoal.types import ANY_VERSION, NewEvent
+from tests.support.disk.power_cut import scratch_root
 from tests.support.simulation.node_sim import Simulation
 from tests.support.simulation.node_sim_clients import STORE
 from tests.support.simulation.sim_node import SimNode

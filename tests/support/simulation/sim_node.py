@@ -32,10 +32,10 @@ from shoal.storage.journal.journal import open_journal
 from shoal.storage.journal.segment import Identity
 from shoal.system.node_files import BOOTS_FILE, MEMBER_STARTS_FILE
 from shoal.testing.clock import START_US
-from shoal.testing.faulty_files import DiskFaults, FaultyFiles
-from shoal.testing.power_cut import PowerCutDisk
-from shoal.testing.power_cut_images import Image, build_image
-from shoal.testing.write_log import WriteLog
+from shoal_host.lab.faulty_files import DiskFaults, FaultyFiles
+from tests.support.disk.power_cut import PowerCutDisk
+from tests.support.disk.power_cut_images import Image, build_image
+from tests.support.disk.write_log import WriteLog
 from tests.support.simulation.sim_loop import SimLoop, SimProcess
 from tests.support.simulation.sim_network import PORT, Endpoint, SimNetwork
 from tests.support.simulation.sim_worker import SimWorker

@@ -15,7 +15,7 @@ from shoal.base.jobs import Failures
 from shoal.cluster import catch_up
 from shoal.cluster.catch_up import AskCopy, CatchUp, CopyEnded
 from shoal.errors import DiskFull
-from shoal.testing.inline_worker import InlineWorker
+from tests.support.fakes.inline_worker import InlineWorker
 
 NO_FORKS: Any = None
 """No chunk is sent in these tests, so nothing asks for the bounds of terms."""

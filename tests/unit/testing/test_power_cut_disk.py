@@ -16,9 +16,10 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from shoal.testing import PowerCutDisk, build_image, fates, images, scratch_root
-from shoal.testing.power_cut_images import Image
-from shoal.testing.write_log import SECTOR
+from tests.support.disk import fates
+from tests.support.disk.power_cut import PowerCutDisk, scratch_root
+from tests.support.disk.power_cut_images import Image, build_image, images
+from tests.support.disk.write_log import SECTOR
 from tests.support.simulation.seeds import in_soak
 
 A, B = b"a" * SECTOR, b"b" * SECTOR
@@ -405,7 +406,7 @@ def test_no_single_fate_shows_every_fault(
     fate: fates.Fate, monkeypatch: pytest.MonkeyPatch, disk: PowerCutDisk
 ) -> None:
     """Each `fate`, a way in which a power cut treats unsynced writes, produces only some of the possible results."""
-    monkeypatch.setattr("shoal.testing.power_cut_images.FATES", (fate,))
+    monkeypatch.setattr("tests.support.disk.power_cut_images.FATES", (fate,))
     fd = settled_file(disk, "f", A * 2)
     disk.files.write(fd, B * 2, 0)
     disk.files.write(fd, A + B, 2 * SECTOR)

@@ -12,8 +12,9 @@ from pathlib import Path
 import apsw
 import pytest
 
-from shoal.testing import PowerCutDisk, disk_state, images, power_cut_vfs, scratch_root
-from shoal.testing.power_cut_images import Image
+from tests.support.disk import disk_state, power_cut_vfs
+from tests.support.disk.power_cut import PowerCutDisk, scratch_root
+from tests.support.disk.power_cut_images import Image, images
 from tests.support.simulation.seeds import quick_first
 
 

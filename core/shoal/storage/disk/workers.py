@@ -1,6 +1,6 @@
 """Worker threads and their interface: a job runs outside the event loop, and its callback runs on the loop.
 
-`InlineWorker` (shoal.testing) runs jobs at once, so that a test can replay a whole node in one thread.
+A test can pass workers that run jobs at once, and so replay a whole node in one thread.
 """
 
 from __future__ import annotations

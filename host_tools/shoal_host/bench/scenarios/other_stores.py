@@ -21,12 +21,12 @@ from typing import Any, Final
 import shoal
 from shoal.base.extras import install_command
 from shoal.storage.dependencies import Dependencies
-from shoal.testing.faulty_files import DiskFaults, FaultyFiles
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.load import WARM_UP_S, append_for
 from shoal_host.bench.harness.processes import program
 from shoal_host.bench.harness.rows import Row, compared
 from shoal_host.bench.harness.workload import COMMON_TYPE, payload_json, shape_label
+from shoal_host.lab.faulty_files import DiskFaults, FaultyFiles
 from shoal_host.local.cluster_layout import free_port
 
 _SHAPES: Final = ((1, 1, 0), (64, 1, 0), (1, 100, 0), (1, 1, 5))

@@ -43,9 +43,9 @@ from shoal.storage.recovery import remove_orphans
 from shoal.storage.tables.database import open_connection
 from shoal.storage.tables.schema import CATALOG_MIGRATIONS, SCHEMAS, STORE_MIGRATIONS, migrate
 from shoal.store.common.ports import ApplyEntry, StoreChanges
-from shoal.testing import PowerCutDisk
-from shoal.testing.power_cut_images import build_image
 from shoal.types import ANY_VERSION, SubscriptionOptions
+from tests.support.disk.power_cut import PowerCutDisk
+from tests.support.disk.power_cut_images import build_image
 from tests.support.fixtures.nodes import IDENTITY
 
 SETTINGS = Settings(commit_rows=1_000, commit_bytes=1 << 20, cache_bytes=1 << 20, wal_limit_bytes=1 << 24)

@@ -12,13 +12,13 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from shoal.errors import ShoalError
-from shoal.testing.faulty_files import DiskFaults
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.processes import JobFailed
 from shoal_host.bench.harness.rows import Row, measured
 from shoal_host.bench.scenarios.cluster import shoal_nodes
 from shoal_host.bench.scenarios.cluster.outage_clients import AckLog, clients
 from shoal_host.lab.cluster import LabCluster
+from shoal_host.lab.faulty_files import DiskFaults
 from shoal_host.lab.network import Proxies
 
 _SYNC_DELAY_MS: Final = 30

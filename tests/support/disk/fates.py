@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Final, Literal
 
-from shoal.testing.disk_state import put, resize
-from shoal.testing.write_log import SECTOR, Resize, Write
+from tests.support.disk.disk_state import put, resize
+from tests.support.disk.write_log import SECTOR, Resize, Write
 
 Fate = Literal["lost", "kept", "prefix", "writes", "sectors"]
 """Which of a file's unsynced writes survive a power cut.

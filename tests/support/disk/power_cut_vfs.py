@@ -11,7 +11,7 @@ from pathlib import Path
 
 import apsw
 
-from shoal.testing.write_log import Recorder
+from tests.support.disk.write_log import Recorder
 
 _names = itertools.count(1)
 _DIRECTORY_SYNCED_WITH = apsw.SQLITE_OPEN_WAL | apsw.SQLITE_OPEN_MAIN_JOURNAL | apsw.SQLITE_OPEN_SUPER_JOURNAL
@@ -39,7 +39,7 @@ class RecordingVFS(apsw.VFS):
             opened.bind(node, path.parent if syncs_directory else None)
             return opened
 
-    def xDelete(self, filename: str, syncdir: bool) -> None:  # noqa: N802, FBT001
+    def xDelete(self, filename: str, syncdir: bool) -> None:  # noqa: N802
         """Delete a file and record the deletion. Also record a directory sync if SQLite asks for one."""
         path = Path(filename)
         with self._recorder.lock:
@@ -94,7 +94,7 @@ class RecordingFile(apsw.VFSFile):
             super().xTruncate(newsize)
             self._recorder.resize(self._node, newsize)
 
-    def xSync(self, flags: int) -> None:  # noqa: ARG002, N802 - every kind of sync persists the file size
+    def xSync(self, flags: int) -> None:  # noqa: N802 - every kind of sync persists the file size
         """Record the sync in the write log, without syncing the real file."""
         with self._recorder.lock:
             self._recorder.sync(self._node)

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from shoal.testing.faulty_files import CALLS, DiskFaults, FaultFile, FaultyFiles
+from shoal_host.lab.faulty_files import CALLS, DiskFaults, FaultFile, FaultyFiles
 
 
 class Disk:

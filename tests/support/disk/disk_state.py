@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from shoal.testing.write_log import ROOT, Entry, Link, Note, Rename, Resize, Sync, SyncDir, Unlink, Write
+from tests.support.disk.write_log import ROOT, Entry, Link, Note, Rename, Resize, Sync, SyncDir, Unlink, Write
 
 Change = Link | Unlink | Rename
 Tree = dict[int, dict[str, int]]

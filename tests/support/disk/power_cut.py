@@ -11,13 +11,13 @@ import tempfile
 from pathlib import Path
 
 from shoal.storage.disk.files import RealFiles
-from shoal.testing.power_cut_vfs import RecordingVFS
-from shoal.testing.write_log import Recorder, WriteLog
+from tests.support.disk.power_cut_vfs import RecordingVFS
+from tests.support.disk.write_log import Recorder, WriteLog
 
 
 def scratch_root() -> str:
     """The fastest place for scratch directories: /dev/shm if it is writable, and otherwise the temporary directory."""
-    shared = "/dev/shm"  # noqa: S108 - only ever the parent of a private directory
+    shared = "/dev/shm"
     return shared if os.access(shared, os.W_OK) else tempfile.gettempdir()
 
 

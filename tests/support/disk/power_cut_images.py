@@ -23,9 +23,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shoal.base.portable.files import open_file, write_at
-from shoal.testing.disk_state import Change, DiskState, Tree, make
-from shoal.testing.fates import FATES, Fate, surviving_bytes, surviving_changes
-from shoal.testing.write_log import ROOT, Entry, Write, WriteLog
+from tests.support.disk.disk_state import Change, DiskState, Tree, make
+from tests.support.disk.fates import FATES, Fate, surviving_bytes, surviving_changes
+from tests.support.disk.write_log import ROOT, Entry, Write, WriteLog
 
 
 class Decision(NamedTuple):
@@ -71,7 +71,7 @@ def images(log: WriteLog, target: Path, count: int, seed: int) -> Iterator[Image
     All images are built in `target`, so close an image's files before requesting the next image.
     """
     cuts = log.cuts()
-    rng = random.Random(seed)  # noqa: S311 - must be reproducible
+    rng = random.Random(seed)
     state = DiskState()
     done = 0
     for number in range(count):
@@ -108,7 +108,7 @@ class _Builder:
 
     def __init__(self, state: DiskState, seed: int) -> None:
         self._state = state
-        self._rng = random.Random(seed)  # noqa: S311 - must be reproducible
+        self._rng = random.Random(seed)
         self.decisions: list[Decision] = []
         self._tree = self._names()
 
