@@ -13,7 +13,7 @@ import pytest
 
 from shoal.errors import DatabaseCorrupt
 from shoal.model.lost import placeholder
-from shoal.model.series.roll_ups import RollUp, check, column, field_names, intervals
+from shoal.model.series.roll_ups import Reader, RollUp, column, field_names, intervals
 from shoal.model.series.roll_ups_merge import drop_before, merge
 from shoal.model.series.series import Fields
 from tests.support.roll_up_events import HOUR_US, event, rolled_up
@@ -36,12 +36,12 @@ def test_every_changed_byte_and_every_cut_is_noticed() -> None:
 
 def test_data_under_another_key_is_noticed() -> None:
     with pytest.raises(DatabaseCorrupt, match="checksum"):
-        check(ROW._replace(start_us=-ROW.end_us, end_us=0))
+        Reader(ROW._replace(start_us=-ROW.end_us, end_us=0)).content()
 
 
 def test_a_newer_format_is_named() -> None:
     with pytest.raises(DatabaseCorrupt, match="its format is 4"):
-        check(ROW._replace(data=b"\4" + ROW.data[1:]))
+        Reader(ROW._replace(data=b"\4" + ROW.data[1:])).content()
 
 
 def mutated(random: Random) -> RollUp:
@@ -73,7 +73,7 @@ def test_damage_behind_a_correct_checksum_raises_nothing_else() -> None:
             column(row, Fields(("a",), ("b",), ("on",)), None, opening=random.random() < 0.5)
             column(row, Fields(("on",), states=True), "Reading")
         with suppress(DatabaseCorrupt):
-            check(row)
+            Reader(row).content()
             usable += 1
             assert intervals(row)
             assert field_names(row, None)

@@ -18,7 +18,7 @@ Every function raises DatabaseCorrupt if a row is damaged.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import compress
 from typing import Any, NamedTuple
@@ -38,8 +38,6 @@ from shoal.model.series.series import (
     DottedPath,
     FieldPath,
     Fields,
-    Summary,
-    Value,
     field_name,
     interpretations,
 )
@@ -53,7 +51,6 @@ __all__ = [
     "Reader",
     "RollUp",
     "blanks_in",
-    "check",
     "column",
     "column_in",
     "field_names",
@@ -81,11 +78,6 @@ class Column(NamedTuple):
     """Decodes the run of each interval. States have none."""
     gaps: Callable[[int], Sequence[Span]]
     """Returns the ignored periods that were left out of the interval with a given start."""
-
-    def summaries(self) -> Iterator[Summary]:
-        """Yield the summary of each interval."""
-        lasts = map(Value, self.last_times_us, self.last_positions, self.lasts)
-        return map(Summary, self.minima, self.maxima, lasts, self.counts, self.totals)
 
     def sifted(self, sieve: Sieve) -> Column:
         """Return the intervals that hold no reading which `sieve` takes out."""
@@ -195,11 +187,6 @@ def field_names(row: RollUp, event_type: str | None) -> list[str]:
     keys = (key for key in Reader(row).column_keys() if not key.states and key.event_type == event_type)
     # Every field has a column named by its JSON pointer. Dotted and opening columns only repeat such fields.
     return [plain_name(key.name) for key in keys if key.name.startswith("/") and not key.opening]
-
-
-def check(row: RollUp) -> None:
-    """Decode all of `row`, to find any damage."""
-    Reader(row).content()
 
 
 def pointer(path: FieldPath) -> str:

@@ -84,20 +84,15 @@ class Merged(NamedTuple):
     left_out_count: int
 
 
-def touched(events: Iterable[Row], interval_us: int) -> list[int]:
-    """Return the starts of the rows that `events` belong to, in time order."""
-    return sorted({row_start(happened(event), interval_us) for event in events})
-
-
 def merge(
     existing: Iterable[RollUp],
     events: Iterable[Row],
     interval_us: int,
     sieves: Sieves = lambda _: None,
 ) -> Merged:
-    """Add events of one stream to its rows, and return one new row for each start in `touched`.
+    """Add events of one stream to its rows, and return one new row for each row that they belong to.
 
-    `existing` must include the stored rows with these starts and this interval. Others are ignored. Raises
+    `existing` must include the stored rows with their starts and this interval. Others are ignored. Raises
     DatabaseCorrupt if one that is needed is damaged.
     """
     stored = {row.start_us: row for row in existing if row.interval_us == interval_us}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from base64 import b64decode
+from collections.abc import Iterator
 from decimal import Decimal
 from functools import reduce
 from itertools import groupby, pairwise
@@ -15,9 +16,9 @@ import pytest
 from shoal.model.lost import placeholder
 from shoal.model.rows import CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, Row
 from shoal.model.series import roll_ups_merge
-from shoal.model.series.roll_ups import Reader, RollUp, check, column, field_names, intervals
+from shoal.model.series.roll_ups import Column, Reader, RollUp, column, field_names, intervals
 from shoal.model.series.roll_ups_fields import NUMBER_FIELDS
-from shoal.model.series.roll_ups_merge import REPORTED_FIELDS, drop_before, merge, touched
+from shoal.model.series.roll_ups_merge import REPORTED_FIELDS, drop_before, merge
 from shoal.model.series.runs import RunMark, integral, run_of
 from shoal.model.series.series import Fields, Summary, Value, field_path
 from shoal.model.time.timestamps import happened
@@ -33,9 +34,14 @@ def fields(*paths: str | None, states: bool = False) -> Fields:
     return Fields(*(path and field_path(path, "field") for path in paths))._replace(states=states)
 
 
+def summaries(found: Column) -> Iterator[Summary]:
+    lasts = map(Value, found.last_times_us, found.last_positions, found.lasts)
+    return map(Summary, found.minima, found.maxima, lasts, found.counts, found.totals)
+
+
 def read(rows: list[RollUp], wanted: Fields, event_type: str | None = None, **options: bool) -> list[Summary]:
     columns = (column(row, wanted, event_type, **options) for row in rows)
-    return [summary for each in columns if each for summary in each.summaries()]
+    return [summary for each in columns if each for summary in summaries(each)]
 
 
 def expected(events: list[Row], wanted: Fields, event_type: str | None) -> list[Summary]:
@@ -130,7 +136,7 @@ def test_rows_of_another_interval_are_left_alone() -> None:
     hourly, _ = rolled_up([event(0, 5, {"a": 1})])
     later = [event(1, 6, {"a": 2}), event(2, -1, {"a": 3})]
     rows = merge(hourly, later, HOUR_US // 4).rows
-    assert [row.start_us for row in rows] == touched(later, HOUR_US // 4) == [-6 * HOUR_US, 0]
+    assert [row.start_us for row in rows] == [-6 * HOUR_US, 0]
     assert [each.total for each in read(rows, fields("a"))] == [3, 2]
 
 
@@ -204,7 +210,7 @@ def test_a_row_that_is_too_large_gives_up_states_before_numbers(monkeypatch: pyt
         for hour in range(24)
     ]
     [row], left_out = rolled_up(events)
-    check(row)
+    Reader(row).content()
     assert len(row.data) <= 2000
     assert "v (as a state)" in left_out
     assert read([row], fields("a"), "Reading") == expected(events, fields("a"), "Reading")
@@ -239,7 +245,7 @@ FIRST_FORMAT = b64decode(
 
 def test_a_stored_row_of_the_first_format_stays_readable() -> None:
     row = RollUp(0, HOUR_US, 24 * HOUR_US, FIRST_FORMAT)
-    check(row)
+    Reader(row).content()
     assert read([row], fields("kwh", None, "low")) == [
         Summary(0, 1.5, Value(5, 1, 2.5), 2, 2.5),
         Summary(0, 3, Value(HOUR_US + 8, 3, 0), 2, 3),
