@@ -59,7 +59,7 @@ def test_the_linter_finds_a_mistake(tmp_path, monkeypatch, file, old, new, messa
 def test_the_packages_follow_the_project():
     selected = (TREE / "package/python-shoal/Config.in").read_text()
     for requirement in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]:
-        if requirement.startswith("tzdata"):  # only Windows needs it
+        if requirement.endswith("sys_platform == 'win32'"):
             continue
         assert f"select BR2_PACKAGE_PYTHON_{requirement.split('>')[0].upper().replace('-', '_')}" in selected
     assert "select BR2_PACKAGE_PYTHON3_ZSTD" in selected

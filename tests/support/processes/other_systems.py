@@ -19,6 +19,7 @@ remove(os, "O_DIRECT fdatasync memfd_create posix_fadvise posix_fallocate sched_
 del errno.EUCLEAN, socket.SOCK_NONBLOCK, time.CLOCK_BOOTTIME
 """
 _WINDOWS = """
+from filelock import lock_descriptor
 for name in ("fcntl", "grp", "pwd", "resource"):
     sys.modules[name] = None
 remove(os, "O_CLOEXEC O_DIRECTORY O_NOFOLLOW SEEK_DATA chown fchmod fchown fork geteuid getloadavg getuid major")

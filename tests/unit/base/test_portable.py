@@ -71,9 +71,9 @@ def test_allocating_without_the_calls_of_linux_takes_space_and_keeps_content(
 
 def test_a_lock_on_windows_excludes_others_until_it_is_released(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(locks, "IS_POSIX", False)
-    with (tmp_path / "lock").open("ab") as file:
-        for _ in range(2):
-            with locks.holding(file), pytest.raises(BlockingIOError), locks.holding(file):
+    with (tmp_path / "lock").open("ab") as one, (tmp_path / "lock").open("ab") as other:
+        for first, second in ((one, other), (other, one)):
+            with locks.holding(first), pytest.raises(BlockingIOError), locks.holding(second):
                 pass
     assert [each.stat().st_size for each in tmp_path.iterdir()] == [0]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from typing import BinaryIO
 
 from shoal.base.portable.machine import IS_POSIX, fcntl
@@ -27,24 +27,17 @@ def lock_content(descriptor: int) -> None:
 
 
 @contextmanager
-def holding(file: BinaryIO) -> Iterator[None]:
+def holding(file: BinaryIO, *, wait: bool = False) -> Iterator[None]:
     """Hold an exclusive lock on an empty file, on any system. Close the file after the block."""
     if IS_POSIX:
-        lock(file.fileno())
+        lock(file.fileno(), wait=wait)
         yield
         return
-    import apsw
+    from filelock import lock_descriptor, unlock_descriptor  # It is installed only on Windows.
 
-    # Windows has no flock, so an exclusive transaction of SQLite serves as the lock. Unlike Windows' own calls, this
-    # can be tested on Linux, by setting `IS_POSIX` to false.
+    if not lock_descriptor(file.fileno(), blocking=wait):
+        raise BlockingIOError(errno.EAGAIN, "another process holds the lock", file.name)
     try:
-        connection = apsw.Connection(file.name)
-    except apsw.Error as error:
-        raise OSError(errno.ENOLCK, str(error), file.name) from error
-    with closing(connection):
-        try:
-            connection.execute("PRAGMA journal_mode=MEMORY; BEGIN EXCLUSIVE").fetchall()
-        except apsw.Error as error:
-            number = errno.EAGAIN if isinstance(error, apsw.BusyError) else errno.ENOLCK
-            raise OSError(number, str(error), file.name) from error
         yield
+    finally:
+        unlock_descriptor(file.fileno())
