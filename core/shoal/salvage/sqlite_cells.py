@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 INDEX_INNER, TABLE_INNER, INDEX_LEAF, TABLE_LEAF = 2, 5, 10, 13
@@ -169,7 +170,7 @@ class Shape:
         self._classes = classes
         self._least_columns = least_columns
         self._has_alias = has_alias
-        self._plans: dict[bytes, _Plan | None] = {}
+        self._cached_plan = lru_cache(_MOST_PLANS)(self._make_plan)
         self.key_columns = key_columns
         self.inner, self.leaf = (INDEX_INNER, INDEX_LEAF) if key_columns else (TABLE_INNER, TABLE_LEAF)
 
@@ -204,12 +205,7 @@ class Shape:
     def _plan_of(self, cell: Cell) -> _Plan | None:
         # No table of shoal has enough columns for a header of 128 bytes, so its length takes one byte.
         header = cell.local[: cell.local[0]] if cell.local else b""
-        try:
-            plan = self._plans[header]
-        except KeyError:
-            if len(self._plans) >= _MOST_PLANS:
-                self._plans.clear()
-            plan = self._plans[header] = self._make_plan(header)
+        plan = self._cached_plan(header)
         return plan if plan and plan.body.size == cell.size else None
 
     def _make_plan(self, header: bytes) -> _Plan | None:
