@@ -61,6 +61,12 @@ def counted(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
+def first_few(names: Sequence[str], most: int, total: int | None = None) -> str:
+    """Join the first `most` of `names`, and count the rest, as in "a, b and 3 more". `total` includes unknown names."""
+    more = (len(names) if total is None else total) - len(names[:most])
+    return ", ".join(names[:most]) + (f" and {more:,} more" if more > 0 else "")
+
+
 def shared_length(sequences: Iterable[Sequence[object]]) -> int:
     """Return the length of the beginning that all these texts or lists have in common."""
     columns = zip(*sequences, strict=False)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from shoal.base.text import first_few
 from shoal.model.lost import LOST_STREAM
 from shoal.salvage.report import Positions, StoreReport, Versions
 
@@ -137,5 +138,4 @@ def _extend(runs: dict[str, list[Versions]], stream_id: str, version: int) -> No
 
 def listed(names: Sequence[str]) -> str:
     """Return the first few names for a sentence, and how many more there are."""
-    more = len(names) - _NAMED
-    return ", ".join(names[:_NAMED]) + (f" and {more:,} more" if more > 0 else "")
+    return first_few(names, _NAMED)

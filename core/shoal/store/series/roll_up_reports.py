@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from shoal.base.findings import Finding
+from shoal.base.text import first_few
 from shoal.errors import ShoalError
 from shoal.model.machine.commands import Append, ProposedEvent, Write
 from shoal.model.machine.head import Head
@@ -49,11 +50,8 @@ class _Recorded(NamedTuple):
 
 def left_out_note(stream_id: str, merged: Merged) -> Finding:
     """Name the fields which `merged` leaves out."""
-    names = ", ".join(repr(name[:NAME_CHARACTERS]) for name in merged.left_out[:FIELDS_NAMED])
-    more = merged.left_out_count - FIELDS_NAMED
-    what = (
-        f"the roll-ups of {stream_id!r} have no room for {names}{f' and {more:,} more' if more > 0 else ''}"
-    )
+    names = [repr(name[:NAME_CHARACTERS]) for name in merged.left_out]
+    what = f"the roll-ups of {stream_id!r} have no room for {first_few(names, FIELDS_NAMED, merged.left_out_count)}"
     remedy = "To keep these fields, use an archive, or send them to another stream"
     return Finding("retention-roll-ups", "info", what, remedy, stream_id)
 

@@ -11,6 +11,7 @@ import click
 from msgspec.structs import replace
 
 from shoal.base.amounts import format_size
+from shoal.base.text import first_few
 from shoal.errors import NotFound, StreamNotFound, StreamTombstoned
 from shoal.model.time.timestamps import EARLIEST_US
 from shoal.store.api import Store
@@ -257,13 +258,8 @@ def _explain_rest(done: Scavenged | ScavengedStreams) -> None:
             "`shoal subscription show` shows the progress"
         )
     if isinstance(done, ScavengedStreams) and done.uncovered:
-        names = ", ".join(map(visible, done.uncovered[:_MAX_STREAMS_NAMED]))
-        more = (
-            f" and {len(done.uncovered) - _MAX_STREAMS_NAMED:,} more"
-            if len(done.uncovered) > _MAX_STREAMS_NAMED
-            else ""
-        )
+        names = first_few([*map(visible, done.uncovered)], _MAX_STREAMS_NAMED)
         note(
-            f"in {names}{more}, no snapshot covers the events to remove: "
+            f"in {names}, no snapshot covers the events to remove: "
             "save one (from a program that has its own state, else with `shoal snapshot save`), or pass --no-snapshot"
         )

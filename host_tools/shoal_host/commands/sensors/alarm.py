@@ -13,7 +13,7 @@ import msgspec
 
 from shoal.base.amounts import format_duration
 from shoal.base.findings import command
-from shoal.base.text import counted
+from shoal.base.text import counted, first_few
 from shoal.features.alarms.rules import (
     LONGEST_MUTE_MS,
     MAX_TARGETS,
@@ -323,9 +323,8 @@ def _watched(sensors: Sensors) -> str:
     titles = [
         f"{title} [{' and '.join(sensors.detectors[name])}]" if name in sensors.detectors else title
         for name, title in (sensors.titles | qualified).items()
-    ][:_NAMED_SENSORS]
-    more = f" and {sensors.count - len(titles):,} more" if sensors.count > len(titles) else ""
-    named = f": {', '.join(titles)}{more}" if titles else ""
+    ]
+    named = f": {first_few(titles, _NAMED_SENSORS, sensors.count)}" if titles else ""
     return counted(sensors.count, "sensor") + named
 
 
