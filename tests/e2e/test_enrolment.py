@@ -54,10 +54,10 @@ async def ca_address(tmp_path: Path) -> AsyncIterator[str]:
 
 
 async def test_a_join_token_enrols_a_node_only_once(ca_address: str, tmp_path: Path) -> None:
-    _, token, _ = await shoal(tmp_path, "ca", "token", "board-2")
+    _, token, _ = await shoal(tmp_path, "ca", "join-tokens", "create", "board-2")
     enrol = ("ca", "enrol", "board-2", "--from", ca_address, "--token-file", "-", "--to")
     code, out, err = await shoal(tmp_path, *enrol, "two", stdin=token)
-    assert (code, err) == (0, out and err)
+    assert code == 0, err
     assert "node board-2 of cluster reef" in out
     assert (await asyncio.to_thread(load_identity, tmp_path / "two")).node_id == "board-2"
     code, _, err = await shoal(tmp_path, *enrol, "three", stdin=token)
@@ -66,7 +66,7 @@ async def test_a_join_token_enrols_a_node_only_once(ca_address: str, tmp_path: P
 
 
 async def test_shoald_enrols_at_its_first_start_and_erases_the_token(ca_address: str, tmp_path: Path) -> None:
-    _, token, _ = await shoal(tmp_path, "ca", "token", "board-2")
+    _, token, _ = await shoal(tmp_path, "ca", "join-tokens", "create", "board-2")
     (tmp_path / "token").write_text(token)
     node = await start(
         tmp_path,
@@ -89,7 +89,7 @@ async def test_shoald_enrols_at_its_first_start_and_erases_the_token(ca_address:
 
 
 async def test_shoald_exits_on_sigterm_while_it_waits_for_enrolment(ca_address: str, tmp_path: Path) -> None:
-    _, token, _ = await shoal(tmp_path, "ca", "token", "board-2")
+    _, token, _ = await shoal(tmp_path, "ca", "join-tokens", "create", "board-2")
     await shoal(
         tmp_path,
         "ca",

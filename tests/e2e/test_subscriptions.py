@@ -14,7 +14,7 @@ import shlex
 import signal
 import sys
 from asyncio.subprocess import PIPE, Process
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
@@ -301,10 +301,23 @@ async def test_a_node_killed_under_load_keeps_confirmed_acks_and_delivers_every_
 # --- the consumer exits or loses its connection
 
 
-async def subscribing(node: Shoald, *arguments: str) -> tuple[Process, asyncio.StreamReader]:
+NEVER_ACKNOWLEDGES = """
+import asyncio
+from shoal.store.consumer.consumer import PullingConsumer
+from shoal_host.cli import main
+
+PullingConsumer.ack = lambda *_: asyncio.sleep(0)
+main()
+"""
+"""The command line, changed so that it still holds the leases of the events that it has shown."""
+
+
+async def subscribing(
+    node: Shoald, *arguments: str, shoal: Sequence[str] = SHOAL
+) -> tuple[Process, asyncio.StreamReader]:
     """Start `shoal subscribe sub`, and return the process and its standard output."""
     process = await asyncio.create_subprocess_exec(
-        *(*SHOAL, "subscribe", "sub", *arguments, "--url", node.url),
+        *(*shoal, "subscribe", "sub", *arguments, "--url", node.url),
         stdout=PIPE,
         stderr=PIPE,
         env=clean_environ(),
@@ -319,13 +332,13 @@ async def test_ctrl_c_and_sigterm_release_leased_events(
     node: Shoald, session: aiohttp.ClientSession, number: signal.Signals, code: int
 ) -> None:
     await append(session, node, "hall", [an_event(n) for n in range(3)])
-    process, printed = await subscribing(node, "hall", "--no-ack")
+    process, printed = await subscribing(node, "hall", shoal=(sys.executable, "-c", NEVER_ACKNOWLEDGES))
     for _ in range(3):
         await asyncio.wait_for(printed.readline(), PATIENCE_S)
     assert (await stats(session, node))["in_flight"] == 3
     os.kill(process.pid, number)
     out, err = await asyncio.wait_for(process.communicate(), PATIENCE_S)
-    assert (process.returncode, out, err) == (code, b"", b"")
+    assert (process.returncode, out, err) == (code, b"", SETTLING_NOTE)
     now = await stats(session, node)
     assert (now["in_flight"], now["consumers"], now["checkpoint"]) == (0, [], 0)
 

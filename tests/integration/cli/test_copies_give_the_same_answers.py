@@ -55,8 +55,8 @@ async def copy_of_a_copy(trial):
     return await trial.load(await trial.export(of=await whole(trial)))
 
 
-async def with_former_options(trial):
-    return await exact(trial, await trial.load(await trial.export(), "--keep-order", "--no-snapshot"))
+async def with_no_snapshot(trial):
+    return await exact(trial, await trial.load(await trial.export(), "--no-snapshot"))
 
 
 async def by_pattern(trial):
@@ -201,7 +201,7 @@ WAYS = (
         whole,
         from_a_backup,
         copy_of_a_copy,
-        with_former_options,
+        with_no_snapshot,
         interrupted,
         interrupted_and_repeated,
         adopted,

@@ -53,7 +53,7 @@ def test_tokens_keys_and_certificates_belong_to_the_owner_of_the_directory(place
     shoal("tokens", "create", "--role", "admin", "--data-dir", str(place))
     shoal("ca", "init", "--cluster-id", "reef", "--ca-dir", str(place / "ca"))
     shoal("ca", "issue", "board-1", "--to", str(place / "card/tls"), "--ca-dir", str(place / "ca"))
-    shoal("ca", "token", "board-2", "--ca-dir", str(place / "ca"))
+    shoal("ca", "join-tokens", "create", "board-2", "--ca-dir", str(place / "ca"))
     shoal("ca", "rotate", "begin", "--ca-dir", str(place / "ca"))
     assert foreign(place) == []
     assert stat.S_IMODE(place.stat().st_mode) == 0o750

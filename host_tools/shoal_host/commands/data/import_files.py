@@ -40,9 +40,6 @@ _DELETED: Final = "and may be incomplete here, so remove those that were importe
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
 )
 @click.option(
-    "--keep-order", is_flag=True, expose_value=False, help="Has no effect: every import keeps the order."
-)
-@click.option(
     "--no-snapshot",
     is_flag=True,
     help="Import a stream even if that leaves a gap which the store cannot record. Its aggregate is then wrong.",

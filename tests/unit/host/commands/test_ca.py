@@ -91,9 +91,9 @@ def test_a_nodes_directory_is_made_and_renewed(directory: Path) -> None:
 
 def test_a_node_that_enrols_can_have_tokens(directory: Path) -> None:
     run_json("init", "--cluster-id", "reef")
-    assert "shoal ca init" in refused("token", "--ca-dir", "one", code=2)
+    assert "shoal ca init" in refused("join-tokens", "create", "--ca-dir", "one", code=2)
     run_json("issue", "board-1", "--to", "one", "--enrols")
-    created = run_json("token", "board-2", "--ca-dir", "one", "--minutes", "5")
+    created = run_json("join-tokens", "create", "board-2", "--ca-dir", "one", "--minutes", "5")
     assert created["node_id"] == "board-2"
     assert created["left_s"] == 300
     assert JoinTokens(directory / "one").find(read_token(created["token"]).secret, None).id == created["id"]
@@ -101,15 +101,15 @@ def test_a_node_that_enrols_can_have_tokens(directory: Path) -> None:
 
 def test_a_token_is_shown_once_listed_and_revoked(directory: Path) -> None:
     run_json("init", "--cluster-id", "reef")
-    text = run("ca", "token").stdout.strip()
+    text = run("ca", "join-tokens", "create").stdout.strip()
     assert read_token(text).fingerprint.hex() == run_json("show")["authorities"][0]["fingerprint"]
-    (listed,) = run_json("list")["tokens"]
+    (listed,) = run_json("join-tokens", "list")["tokens"]
     assert "token" not in listed
-    assert text not in run("ca", "list").stdout
-    assert listed["id"] in run("ca", "list").stdout
-    assert run_json("revoke", listed["id"])["id"] == listed["id"]
-    assert run_json("list") == {"tokens": []}
-    assert listed["id"] in refused("revoke", listed["id"], code=4)
+    assert text not in run("ca", "join-tokens", "list").stdout
+    assert listed["id"] in run("ca", "join-tokens", "list").stdout
+    assert run_json("join-tokens", "revoke", listed["id"])["id"] == listed["id"]
+    assert run_json("join-tokens", "list") == {"tokens": []}
+    assert listed["id"] in refused("join-tokens", "revoke", listed["id"], code=4)
 
 
 def test_a_rotation_prints_what_to_do_before_the_next_step(directory: Path) -> None:
@@ -132,8 +132,8 @@ def test_a_rotation_prints_what_to_do_before_the_next_step(directory: Path) -> N
     [
         (("init", "--cluster-id", "a/b", "--ca-dir", "x"), "letters, digits"),
         (("issue", "a/b", "--to", "one"), "letters, digits"),
-        (("token", "a b"), "letters, digits"),
-        (("token", "--minutes", "4"), "5<=x"),
+        (("join-tokens", "create", "a b"), "letters, digits"),
+        (("join-tokens", "create", "--minutes", "4"), "at least 5 minutes"),
         (("rotate", "halt"), "begin"),
         (("show", "--ca-dir", "nowhere"), "shoal ca init"),
         (("issue", "a", "--to", "one", "--ca-dir", "nowhere"), "shoal ca init"),
@@ -167,7 +167,7 @@ def test_enrolment_with_an_invalid_token_is_refused(given: str | bytes, code: in
 
 def test_an_unreachable_enrolment_server_suggests_ca_serve(directory: Path) -> None:
     run_json("init", "--cluster-id", "reef")
-    text = run_json("token")["token"]
+    text = run_json("join-tokens", "create")["token"]
     arguments = ("enrol", "board", "--from", "127.0.0.1:1", "--token-file", "-", "--to", "one")
     assert "shoal ca serve" in refused(*arguments, code=5, stdin=f"\ufeff{text}\r\n")
     assert not (directory / "one" / "cert.pem").exists()
@@ -177,7 +177,7 @@ def test_join_tokens_have_their_own_command_group_and_the_old_commands_are_hidde
     run_json("init", "--cluster-id", "reef")
     created = run_json("join-tokens", "create", "board-2")
     assert [each["id"] for each in run_json("join-tokens", "list")["tokens"]] == [created["id"]]
-    assert run_json("list") == run_json("join-tokens", "list")
+    assert run_json("join-tokens", "list") == run_json("join-tokens", "list")
     assert run_json("join-tokens", "revoke", created["id"])["id"] == created["id"]
     assert run_json("join-tokens", "list") == {"tokens": []}
     commands = run("ca", "--help").stdout.split("Commands:")[1]

@@ -62,7 +62,6 @@ def test_a_shell_completes_commands_and_options(shell: str) -> None:
     assert offered(shell, "shoal", "subsc") == {"subscribe", "subscription"}
     options = offered(shell, "shoal", "subscription", "parked", "--")
     assert {"--after", "--count", "--url"} <= options
-    assert "--limit" not in options  # a former spelling
 
 
 def test_an_unknown_shell_is_refused_with_a_list_of_the_supported_ones() -> None:

@@ -102,15 +102,6 @@ def test_subscribe_warns_that_it_settles_the_events_it_prints(shoal: Shell) -> N
 
 
 @pytest.mark.slow
-def test_no_ack_leaves_events_unacknowledged(shoal: Shell) -> None:
-    for _ in range(2):
-        assert [e["position"] for e in shoal.events("subscribe", "sub", "a", "--no-ack", "--count", "2")] == [
-            1,
-            2,
-        ]
-
-
-@pytest.mark.slow
 def test_events_lost_to_a_broken_pipe_are_redelivered(shoal: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     shown: list[int] = []
 
@@ -132,11 +123,9 @@ def test_events_lost_to_a_broken_pipe_are_redelivered(shoal: Shell, monkeypatch:
     [
         (["--all"], [1, 2, 3, 4, 5, 6], "all"),
         (["--type", "rang", "--type", "never"], [5, 6], "event_type"),
-        (["--event-type", "rang"], [5, 6], "event_type"),
         (["--pattern", "a*"], [1, 2, 3, 4], "event_pattern"),
         (["--payload", '{"n": {"$gte": 1}}'], [2, 3, 4, 6], "event_payload"),
         (["--tag", "odd", "--tag", "rare"], [5, 6], "tags"),
-        (["--tag", "odd", "--tag", "rare", "--all-tags"], [5, 6], "tags"),
         (["--tag", "odd", "--tag", "rare", "--any-tag"], [2, 4, 5, 6], "tags"),
         (["--tag", "odd"], [2, 4, 5, 6], "tags"),
     ],
@@ -184,7 +173,6 @@ def test_where_a_subscription_begins(shoal: Shell, start: list[str], position: i
         (["new"], "no subscription 'new' yet: select its events with"),
         (["new", "a", "--all"], "selects by one kind"),
         (["new", "a", "--any-tag"], "name the tags"),
-        (["new", "--tag", "a", "--any-tag", "--all-tags"], "give --any-tag, or leave it out"),
         (["new", "a", "--from", "end", "--after", "1"], "--from or --after, not both"),
         (["new", "a", "--from", "then"], "not beginning, end or a position"),
         (["new", "--payload", "{"], "--payload is"),
@@ -323,7 +311,7 @@ def test_parked_events_are_listed_and_replayed(tmp_path: Path) -> None:
     assert shell("subscription", "parked", "sub").stderr == ""
     assert shell("subscription", "list").stdout.splitlines()[1].endswith("\t2\t0\t2")
     assert shell.json("subscription", "list")["subscriptions"][0]["stats"]["parked"] == 2
-    page = shell.json("subscription", "parked", "sub", "--limit", "1")
+    page = shell.json("subscription", "parked", "sub", "--count", "1")
     assert (page["events"][0]["reason"], page["next"]) == ("too\nloud", 1)
     replayed = shell("subscription", "replay", "sub", "--count", "1")
     assert replayed.stdout == "1 parked event of sub is delivered again\n"
