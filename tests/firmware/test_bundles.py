@@ -89,6 +89,13 @@ def test_a_bundle_names_its_interfaces_also_when_signed_again(python, monkeypatc
     assert (open_bundle(BUNDLE).python, open_bundle(BUNDLE).interfaces) == (python, ("1-wire", "spi"))
 
 
+def test_a_bundle_names_its_oldest_level_also_when_signed_again():
+    assert open_bundle(small_bundle(BUNDLE, KEYS)).oldest_level == 1
+    small_bundle(BUNDLE, KEYS, msgspec.structs.replace(RELEASE, interfaces=("spi",), oldest_level=9))
+    shoal("image sign 1.raucb --keys keys")
+    assert (open_bundle(BUNDLE).oldest_level, open_bundle(BUNDLE).interfaces) == (9, ("spi",))
+
+
 def test_development_keys_and_other_keys_do_not_mix():
     small_image(Path("development.img"), development_keys())
     small_image(IMAGE, KEYS)

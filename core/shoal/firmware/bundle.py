@@ -28,6 +28,8 @@ INTERFACES_PREFIX: Final = "interfaces "
 """The text that precedes the list of enabled hardware interfaces in the manifest's `description` field."""
 OVERLAY_PREFIX: Final = "overlay "
 """The text that precedes the hashes of the paths of the overlay's files in the manifest's `description` field."""
+OLDEST_LEVEL_PREFIX: Final = "oldest level "
+"""The text that precedes `Release.oldest_level` in the manifest's `description` field."""
 
 # The path to the manifest in a CMS signature (RFC 5652). Each entry lists the DER tags of consecutive elements at one
 # level of nesting. The parser descends into the last of those elements.
@@ -50,7 +52,7 @@ class Bundle(NamedTuple):
 
     `feature_level` is the highest feature level (data format version) that the bundled firmware can read. `python` is
     the firmware's Python version, such as `3.13`, or None if not stated. `interfaces` lists the hardware interfaces
-    that the firmware enables, and `overlay` the path hashes of `Release.overlay`.
+    that the firmware enables, and `overlay` the path hashes of `Release.overlay`. `oldest_level` is that of `Release`.
     """
 
     compatible: str
@@ -64,6 +66,7 @@ class Bundle(NamedTuple):
     python: str | None = None
     interfaces: tuple[str, ...] = ()
     overlay: tuple[str, ...] = ()
+    oldest_level: int = 1
 
 
 def read_bundle(path: Path) -> Bundle:
@@ -148,6 +151,7 @@ def _parse_manifest(text: str, signature_offset: int) -> Bundle:
     python = re.match(PYTHON_PREFIX + r"(3\.[0-9]{1,3})(,|$)", description)
     interfaces = re.search(INTERFACES_PREFIX + "([a-z0-9 -]{1,128})", description)
     overlay = re.search(OVERLAY_PREFIX + "([0-9a-f ]{1,1024})", description)
+    oldest_level = re.search(OLDEST_LEVEL_PREFIX + _NUMBER, description)
     return Bundle(
         compatible=field("update", "compatible", _NAME),
         version=field("update", "version", _NAME),
@@ -165,4 +169,5 @@ def _parse_manifest(text: str, signature_offset: int) -> Bundle:
         python=python[1] if python else None,
         interfaces=tuple(interfaces[1].split()) if interfaces else (),
         overlay=tuple(overlay[1].split()) if overlay else (),
+        oldest_level=int(oldest_level[1]) if oldest_level else 1,
     )

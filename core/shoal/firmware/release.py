@@ -24,6 +24,7 @@ class Release(msgspec.Struct, frozen=True):
     - `feature_level`: the highest feature level (data format version) that this firmware can read.
     - `interfaces`: the optional interfaces of the pin header that `shoal image build --enable` turned on.
     - `overlay`: the files that `shoal image build --overlay` added, or a sample of them if they are many.
+    - `oldest_level`: the lowest feature level at which this firmware runs. It raises older data to that level.
     """
 
     board: str
@@ -33,6 +34,7 @@ class Release(msgspec.Struct, frozen=True):
     feature_level: int
     interfaces: tuple[str, ...] = ()
     overlay: tuple[OverlayFile, ...] = ()
+    oldest_level: int = 1
 
     @property
     def compatible(self) -> str:

@@ -14,7 +14,7 @@ from typing import Final
 
 from shoal.base.clock import BUILD_EPOCH_US
 from shoal.firmware.release import Release, Selector
-from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal.model.machine.feature_levels import LATEST_LEVEL, OLDEST_RUNNING
 from shoal.system.durable import locked
 from shoal_host.image.base_system import SITE_PACKAGES, make_base_system, make_boot
 from shoal_host.image.cache import cached
@@ -67,7 +67,9 @@ def new_release(
     """
     optional = tuple(sorted(set(interfaces) - {ALWAYS_ON}))
     added = () if overlay is None else record_overlay(overlay)
-    return Release(board, version, BUILD_EPOCH_US // 1_000_000, selector, LATEST_LEVEL, optional, added)
+    return Release(
+        board, version, BUILD_EPOCH_US // 1_000_000, selector, LATEST_LEVEL, optional, added, OLDEST_RUNNING
+    )
 
 
 def build_image(

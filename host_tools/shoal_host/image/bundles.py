@@ -9,6 +9,7 @@ from tempfile import TemporaryDirectory
 from shoal.firmware.bundle import (
     INTERFACES_PREFIX,
     LEVEL_PREFIX,
+    OLDEST_LEVEL_PREFIX,
     OVERLAY_PREFIX,
     PYTHON_PREFIX,
     SLOT_CLASSES,
@@ -129,6 +130,8 @@ def _manifest(release: Release | Bundle, python: str | None) -> str:
         facts.append(INTERFACES_PREFIX + " ".join(release.interfaces))
     if overlay := release.overlay if isinstance(release, Bundle) else hashes_of(release.overlay):
         facts.append(OVERLAY_PREFIX + " ".join(overlay))
+    if release.oldest_level > 1:
+        facts.append(f"{OLDEST_LEVEL_PREFIX}{release.oldest_level}")
     description = f"description={', '.join(facts)}\n" if facts else ""
     return (
         f"[update]\ncompatible={release.compatible}\nversion={release.version}\n{description}"

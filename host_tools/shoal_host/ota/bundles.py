@@ -30,6 +30,7 @@ class BundleFile(NamedTuple):
     python: str | None = None
     interfaces: tuple[str, ...] = ()
     overlay: tuple[str, ...] = ()
+    oldest_level: int = 1
 
 
 def open_bundle(path: Path) -> BundleFile:
@@ -43,7 +44,14 @@ def open_bundle(path: Path) -> BundleFile:
     sha256 = sha256_of(path)
     firmware = Firmware(bundle.version, bundle.feature_level, sha256)
     return BundleFile(
-        path, sha256, bundle.compatible, firmware, bundle.python, bundle.interfaces, bundle.overlay
+        path,
+        sha256,
+        bundle.compatible,
+        firmware,
+        bundle.python,
+        bundle.interfaces,
+        bundle.overlay,
+        bundle.oldest_level,
     )
 
 
