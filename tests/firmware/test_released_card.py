@@ -1,4 +1,4 @@
-"""Tests that a card of an earlier release can be updated over the air to this release, and rolled back."""
+"""Tests that a card of the previous release can be updated over the air to this release, and rolled back."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ shoald.discovery.methods = ["static"]
 
 @pytest.fixture
 def board(commit: str, tmp_path: Path) -> EmulatedBoard:
-    """A one-board cluster with HTTPS, whose SD card was built and flashed by an earlier release."""
+    """A one-board cluster with HTTPS, whose SD card was built and flashed by the release `commit`."""
     try:
         release = build(commit)
     except NoHistory as error:
@@ -51,7 +51,7 @@ def board(commit: str, tmp_path: Path) -> EmulatedBoard:
     (tmp_path / "barn.toml").write_text(SETTINGS.format(port=made.ports[4589]))
     flashed = shoal_command("flash", "0.img", made.card, "--provision", "barn.toml", "--yes", "--json", **old)
     os.truncate(made.card, CARD_BYTES)
-    # Set an MQTT password. The first release ignores it, but the current firmware then starts a broker.
+    # With an MQTT password, the firmware starts a broker.
     card, block = CardFile(made.card), LAYOUT.blocks["provisioning"]
     settings = replace(read_record(card, block, Provisioning), mqtt_password="correct horse")
     card.write(block.offset, encode_record(settings, block))
@@ -64,9 +64,9 @@ def board(commit: str, tmp_path: Path) -> EmulatedBoard:
 
 @pytest.mark.boots
 @pytest.mark.timeout(1800)  # three boots and a full firmware update take 15 minutes on a busy machine
-@pytest.mark.parametrize(("commit", "old"), [("b6116b1", "0, Python 3.11"), ("7fdfafe", "0, Python 3.13")])
+@pytest.mark.parametrize("commit", ["fb153c8"])
 def test_a_released_card_is_updated_and_goes_back_with_its_events_and_keys(
-    board: EmulatedBoard, commit: str, old: str, image: Path, tmp_path: Path, figure
+    board: EmulatedBoard, commit: str, image: Path, tmp_path: Path, figure
 ) -> None:
     def bootloader() -> bytes:
         partition = LAYOUT.partitions["bootloader"]
@@ -91,6 +91,7 @@ def test_a_released_card_is_updated_and_goes_back_with_its_events_and_keys(
         board.expect("READY")
         patiently(lambda: board.status().store_ready)
         runs, _, unchanged = visit()
+        old = "0, Python 3.13"
         assert runs == old
         assert unchanged.startswith("+0530")
         assert "/data/keys/key.pem" in unchanged

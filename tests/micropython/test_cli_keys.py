@@ -17,6 +17,7 @@ from shoal.security.authority import create_authority
 from shoal.security.https import make_https_ca
 from shoal_host.mp.addresses import cluster_urls
 from shoal_mp.device import Device
+from tests.support.fakes.cluster_views import cluster_view
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.mp_cli import KEYS, edit_json, mp, mp_json, read_json, write_app
@@ -122,7 +123,7 @@ def test_a_certificate_that_needs_a_set_clock_gives_a_warning():
 
 def test_a_device_gets_no_address_of_a_witness_and_none_that_is_less_safe():
     roles = {"https://a": "leader", "http://b": "follower", "https://c": "witness", "": "learner"}
-    view = {"members": [{"url": url, "role": role} for url, role in roles.items()]}
+    view = cluster_view(members=[{"url": url, "role": role} for url, role in roles.items()])
     assert cluster_urls(["https://127.0.0.1", "https://a/"], view) == ("https://a",)
 
 

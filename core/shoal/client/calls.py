@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random as chance
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Generic, NamedTuple, TypeVar
@@ -10,7 +11,7 @@ from typing import Generic, NamedTuple, TypeVar
 import msgspec
 
 from shoal.base import timeouts
-from shoal.base.clock import Clock
+from shoal.base.clock import Clock, SystemClock
 from shoal.base.silence import Traffic, unless_silent
 from shoal.client.http_request import SendState
 from shoal.client.node_selection import Endpoint, NodePool
@@ -29,16 +30,16 @@ def ignore_tail_change(_change: ShoalError | None) -> None:
 class Options(msgspec.Struct, frozen=True):
     """Options of a remote store, explained in `shoal.connect`. Times are in milliseconds."""
 
-    timeout_ms: int | None
-    attempt_ms: int
-    connect_timeout_ms: int | None
-    heartbeat_timeout_ms: int
-    retry: RetryPolicy
-    is_retry_given: bool
-    clock: Clock
-    sleep: Callable[[float], Awaitable[None]]
-    random: Callable[[], float]
-    on_tail: Callable[[ShoalError | None], None]
+    timeout_ms: int | None = None
+    attempt_ms: int = 750
+    connect_timeout_ms: int | None = None
+    heartbeat_timeout_ms: int = 45_000
+    retry: RetryPolicy = RetryPolicy()
+    is_retry_given: bool = False
+    clock: Clock = msgspec.field(default_factory=SystemClock)
+    sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
+    random: Callable[[], float] = chance.random
+    on_tail: Callable[[ShoalError | None], None] = ignore_tail_change
 
     def call_ms(self, default_ms: int = timeouts.RESPONSE_MS) -> int:
         """Return the time limit of a call."""

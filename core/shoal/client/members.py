@@ -3,8 +3,8 @@
 An address may lead to a node of another cluster. So each address is asked for `GET /v1/cluster`, which gives its
 *identity*: its cluster's id, and whether it accepts the token. The responses serve two purposes:
 
-- `admit` runs before a request, if there are several addresses. It refuses one whose identity does not fit the *chosen*
-  cluster, which is the one in use.
+- `admit` runs before a request, and waits only if the address has no identity yet. It refuses one whose identity does
+  not fit the *chosen* cluster, which is the one in use, and a node whose release is too old.
 - `_refresh` runs in the background, and puts the chosen cluster's members into the pool of nodes.
 
 When an identity does not fit, `_choose` first asks the other addresses, and chooses again. It prefers the *known*
@@ -24,13 +24,11 @@ from copy import copy
 from typing import cast
 from urllib.parse import urlsplit
 
-import msgspec
-
 from shoal.base.address import is_loopback
 from shoal.base.futures import cancel_and_wait
 from shoal.client import wire
-from shoal.client.node_selection import Endpoint, Identity, NodePool, choose_cluster
-from shoal.errors import NotFound, ShoalError, ShuttingDown, Timeout, Unauthorized, Unreachable
+from shoal.client.node_selection import Endpoint, Identity, Member, NodePool, NodeView, choose_cluster
+from shoal.errors import NotFound, OutdatedNode, ShoalError, ShuttingDown, Timeout, Unauthorized, Unreachable
 
 REFRESH_MS = 30_000
 """The interval between two requests for the member list."""
@@ -40,26 +38,9 @@ SURVEY_S = 2.0
 """How long the choice of a cluster waits for silent addresses, if the others leave it open."""
 
 
-class _Member(msgspec.Struct):
-    id: str
-    url: str = ""
-    role: str = ""
-    alive: bool = True
-
-
-class _Cluster(msgspec.Struct):
-    """The part of `GET /v1/cluster` that a client needs."""
-
-    members: list[_Member]
-    cluster_id: str = ""
-    node_id: str = ""
-    leader: str | None = None
-    removed: bool = False
-
-
-def identity_in(answer: _Cluster | ShoalError) -> Identity | None:
+def identity_in(answer: NodeView | ShoalError) -> Identity | None:
     """Return what the result of `GET /v1/cluster` says about the node, or None if it is a temporary error."""
-    if isinstance(answer, _Cluster):
+    if isinstance(answer, NodeView):
         return Identity(answer.cluster_id, members=len(answer.members))
     cluster_id = str(answer.facts.get("cluster_id", ""))
     return None if answer.retryable else Identity(cluster_id, not isinstance(answer, Unauthorized))
@@ -78,17 +59,19 @@ class MemberDiscovery:
         now_ms: Callable[[], int],
         *,
         tls: bool,
+        adds_members: bool = True,
     ) -> None:
         self._nodes = nodes
         self._fetch = fetch
         self._now_ms = now_ms
         self._tls = tls
+        self._adds_members = adds_members
         # The next refresh is planned for `_due_ms`. A failure can bring it forward, but only to `_allowed_ms`.
         self._due_ms = self._allowed_ms = now_ms()
         self._refreshing: asyncio.Task[None] | None = None
         self._closed = False
         # These are the requests for `GET /v1/cluster`, at most one for each address. `_ask` drops the finished ones.
-        self._asking: dict[Endpoint, asyncio.Task[_Cluster | ShoalError]] = {}
+        self._asking: dict[Endpoint, asyncio.Task[NodeView | ShoalError]] = {}
         self._chosen: Identity | None = None
         """The cluster that is in use now, or None before the first choice."""
         self.known_id: str | None = None
@@ -104,17 +87,28 @@ class MemberDiscovery:
         return len(self._nodes) == 1 or (is_known and not self.objection(node))
 
     async def admit(self, node: Endpoint, timeout_ms: int, *, again: bool = False) -> None:
-        """Raise Unavailable if `node` is of another cluster or refuses the token, and another address is better."""
-        if len(self._nodes) == 1:
-            return
+        """Raise Unavailable if `node` is of another cluster or refuses the token, and another address is better.
+
+        Raises OutdatedNode if its release is too old.
+        """
         # With `again`, a remembered identity is not trusted, because another node may have taken the address.
-        if (identity := node.identity) is None or again:
+        if (identity := node.identity) is None or (again and len(self._nodes) > 1):
             await self._wait([asking := self._ask(node)], timeout_ms / 1000)
             if not asking.done():
                 raise Timeout(f"{node.url} did not respond within {timeout_ms} ms", url=node.url)
             if (identity := identity_in(asking.result())) is None:
                 error = cast("ShoalError", asking.result())
                 raise copy(error) from error.__cause__  # each call sets the outcome of its own error
+        if len(self._nodes) > 1:
+            await self._require_chosen(node, identity, timeout_ms)
+        if node.view is not None:
+            try:
+                node.view.require_release(node.url)
+            except OutdatedNode:
+                node.identity = None  # the next call asks again, and so notices an upgrade at once
+                raise
+
+    async def _require_chosen(self, node: Endpoint, identity: Identity, timeout_ms: int) -> None:
         chosen = self._chosen
         # A refused token causes a new choice too, because only the other addresses can show whether the token or this
         # node is the wrong one.
@@ -156,25 +150,26 @@ class MemberDiscovery:
         self._chosen = best
         return best
 
-    async def _wait(self, asked: Sequence[asyncio.Task[_Cluster | ShoalError]], limit_s: float) -> None:
+    async def _wait(self, asked: Sequence[asyncio.Task[NodeView | ShoalError]], limit_s: float) -> None:
         await asyncio.wait(asked, timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
         if self._closed:
             raise ShuttingDown("this connection is closed; open a new one with shoal.connect")
 
-    def _ask(self, node: Endpoint) -> asyncio.Task[_Cluster | ShoalError]:
+    def _ask(self, node: Endpoint) -> asyncio.Task[NodeView | ShoalError]:
         """Ask `node` for its cluster, in one request for all concurrent callers."""
         self._asking = {each: task for each, task in self._asking.items() if not task.done()}
         if node not in self._asking:
             self._asking[node] = asyncio.create_task(self._identify(node), name="members")
         return self._asking[node]
 
-    async def _identify(self, node: Endpoint) -> _Cluster | ShoalError:
+    async def _identify(self, node: Endpoint) -> NodeView | ShoalError:
         try:
-            answer: _Cluster | ShoalError = wire.decode(await self._fetch(node), _Cluster)
+            answer: NodeView | ShoalError = wire.decode(await self._fetch(node), NodeView)
         except ShoalError as error:
             error.outcome = "not-applied"  # the calls that wait for this answer have not been sent
             answer = error
         node.identity = identity_in(answer)
+        node.view = answer if isinstance(answer, NodeView) else None
         return answer
 
     def refresh_soon(self) -> None:
@@ -218,10 +213,10 @@ class MemberDiscovery:
             if differs and identity.objection(await self._choose(node, identity, SURVEY_S)):
                 continue
             answer = asking.result()
-            if isinstance(answer, NotFound) or (isinstance(answer, _Cluster) and self._take(node, answer)):
+            if isinstance(answer, NotFound) or (isinstance(answer, NodeView) and self._take(node, answer)):
                 return
 
-    def _take(self, node: Endpoint, cluster: _Cluster) -> bool:
+    def _take(self, node: Endpoint, cluster: NodeView) -> bool:
         """Apply the member list from `node`. Return False, and ignore the list, if `node` has left the cluster."""
         self._nodes.responded(node)
         node.node_id = cluster.node_id or node.node_id
@@ -232,7 +227,7 @@ class MemberDiscovery:
         usable = {
             node_id: url
             for node_id, url in urls.items()
-            if is_usable_url(url, node.url) and self._is_secure(url)
+            if self._adds_members and is_usable_url(url, node.url) and self._is_secure(url)
         }
         self._nodes.update_members(usable, cluster.leader)
         return True
@@ -242,7 +237,7 @@ class MemberDiscovery:
         return not self._tls or url.startswith("https:")
 
 
-def _serves(member: _Member) -> bool:
+def _serves(member: Member) -> bool:
     return member.role != "witness" and member.alive
 
 

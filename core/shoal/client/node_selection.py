@@ -5,7 +5,39 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+import msgspec
+
 from shoal.base.backoff import backoff
+from shoal.client.releases import require_release
+
+
+class Member(msgspec.Struct):
+    """A member in a `NodeView`."""
+
+    id: str
+    url: str = ""
+    role: str = ""
+    alive: bool = True
+    latest_level: int = 0
+
+
+class NodeView(msgspec.Struct):
+    """The part of `GET /v1/cluster` that a client needs."""
+
+    members: list[Member]
+    cluster_id: str = ""
+    node_id: str = ""
+    leader: str | None = None
+    removed: bool = False
+    latest_level: int = 0
+    version: str = ""
+
+    def require_release(self, url: str) -> None:
+        """Raise OutdatedNode if the node at `url` is too old, or the leader is, to which it passes requests on."""
+        require_release(url, self.latest_level, self.version)
+        for member in self.members:
+            if member.id == self.leader and member.latest_level:  # 0 means that it is not known yet
+                require_release(f"{member.id}, the leader of {url},", member.latest_level)
 
 
 class Identity(NamedTuple):
@@ -33,7 +65,7 @@ def choose_cluster(found: Sequence[Identity], known_id: str | None) -> Identity:
 class Endpoint:
     """A node's URL, id and backoff state. `given` is true if the URL was passed to `connect`, not discovered."""
 
-    __slots__ = ("avoid_until_ms", "failures", "given", "identity", "node_id", "url")
+    __slots__ = ("avoid_until_ms", "failures", "given", "identity", "node_id", "url", "view")
 
     def __init__(self, url: str, *, given: bool = True, node_id: str | None = None) -> None:
         self.url = url
@@ -41,6 +73,8 @@ class Endpoint:
         self.node_id = node_id
         self.identity: Identity | None = None
         """What the node has said about its cluster. It is None until then, and again after each failure."""
+        self.view: NodeView | None = None
+        """The response from which `identity` was last taken, unless that was an error."""
         self.failures = 0
         self.avoid_until_ms = 0
 

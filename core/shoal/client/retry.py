@@ -31,7 +31,7 @@ class Effect(Enum):
     KEYED = "keyed"
     """A write whose late copy is harmless after any later write, for example because it names event ids or leases."""
     LEASED = "leased"
-    """A call that leases events. A repeat gets the same events, or on an earlier release their leases expire."""
+    """A call that leases events. A repeat gets the same events."""
     IDEMPOTENT = "idempotent"
     """A write whose late copy would undo a later write. After a lost response, it is repeated only at the same node."""
     ONCE = "once"

@@ -65,10 +65,7 @@ def time_params(since: Moment | None, until: Moment | None) -> dict[str, str]:
 
 
 def as_query(selection: EventFilter) -> tuple[Query, dict[str, Any]]:
-    """Return the query and the further fields of a request body that select the types and tags of `selection`.
-
-    There are further fields only if no query can replace them, because earlier releases refuse them.
-    """
+    """Return the query and the further fields of a request body that select the types and tags of `selection`."""
     if selection.query is None:
         return Query(_items(selection)), {}
     if not (selection.types or selection.tags):

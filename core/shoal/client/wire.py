@@ -1,7 +1,7 @@
 """Converts bodies of requests and responses to and from the values in `shoal.types`.
 
 Event payloads pass through as encoded bytes, and binary payloads are sent as base64. A body is JSON, or CBOR if its
-metadata contains binary data. Fields that older nodes omit have defaults here.
+metadata contains binary data.
 """
 
 # Throughout, a payload's content type is None if the payload is JSON. `exact_value(raw, content_type)` decodes a
@@ -202,7 +202,7 @@ class _SeriesPoint(msgspec.Struct, frozen=True, gc=False):
 
 
 class SeriesBody(msgspec.Struct, frozen=True):
-    """A series as a node of any release sends it."""
+    """A series as a node sends it."""
 
     points: list[_SeriesPoint]
     interval_us: int
@@ -271,10 +271,7 @@ def framed_append(write: Write, reuse_ids: int | None, *, skip_known: bool) -> b
 def _write_fields(
     events: Sequence[ProposedEvent], expected_version: int, reuse_ids: int | None, *, cbor: bool
 ) -> dict[str, Any]:
-    """Return the fields of an append request for one stream.
-
-    `reuse_ids` is left out if it is None, because nodes on older releases refuse that field.
-    """
+    """Return the fields of an append request for one stream."""
     fields = {"expected_version": expected_version, "events": [_event(event, cbor=cbor) for event in events]}
     return fields if reuse_ids is None else fields | {"reuse_ids": reuse_ids}
 

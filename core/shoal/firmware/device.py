@@ -142,14 +142,14 @@ class LeftOutToken(ShownToken, frozen=True):
 class Restored(msgspec.Struct, frozen=True):
     """The node whose data a restore has replaced, and the directory that has its former data.
 
-    `tokens` were added. `set_again` names the secrets that are missing, and is None from an earlier release.
+    `tokens` were added. `set_again` names the secrets that are missing.
     """
 
     node_id: str
     cluster_id: str
     former_data: str
     tokens: list[ShownToken] = []
-    set_again: list[str] | None = None
+    set_again: list[str] = []
     left_out: list[LeftOutToken] = []
 
 

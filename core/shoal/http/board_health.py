@@ -13,6 +13,7 @@ import msgspec
 from shoal.base.clock import Quality
 from shoal.base.findings import Finding
 from shoal.model.time.event_time import Disagreement
+from shoal.observe.cluster_view import NatsReplicas
 from shoal.system.cgroups import Memory, limit_memory, limit_processors
 from shoal.system.temperatures import board_temperatures
 
@@ -85,18 +86,6 @@ class BoardClock(msgspec.Struct, frozen=True):
 
     quality: Quality = "unknown"
     disagreement: Disagreement | None = None
-
-
-class NatsReplicas(msgspec.Struct, frozen=True):
-    """The NATS servers that store the log of a node in JetStream mode.
-
-    `margin` is the number of further servers that may fail. It is negative while JetStream does not respond. `missing`
-    names the servers that are down or far behind.
-    """
-
-    servers: int
-    margin: int
-    missing: tuple[str, ...] = ()
 
 
 class Health(msgspec.Struct, frozen=True):

@@ -19,6 +19,7 @@ from shoal.http.protocol.auth import Access
 from shoal.http.protocol.context import Context
 from shoal.observe.board_findings import of_board
 from shoal.observe.cluster_findings import KINDS, of_own_view
+from shoal.observe.cluster_view import Cluster
 from shoal.observe.locality import in_cluster
 from shoal.security.certificate_summary import of_advertised
 from shoal.store.local import LocalStore
@@ -94,7 +95,7 @@ async def _of_tokens(context: Context) -> list[Finding]:
 
 
 async def _of_cluster(context: Context) -> list[Finding]:
-    return [*of_own_view(context.cluster.view()), *context.log_findings()]
+    return [*of_own_view(msgspec.convert(context.cluster.view(), Cluster)), *context.log_findings()]
 
 
 async def _of_certificate(context: Context) -> list[Finding]:

@@ -1,7 +1,4 @@
-"""The parts of the HTTP API that some release lacks, by the names with which a node states that it has them.
-
-A capability says what a node's release understands. The cluster may still need to confirm a feature level first.
-"""
+"""The headers by which a node states what it supports, and others that clients and nodes share."""
 
 from __future__ import annotations
 
@@ -32,14 +29,14 @@ SUPPORTED: Final = ", ".join(get_args(Capability))
 """The value of the header `SUPPORTS` in this release."""
 
 PULL_ID: Final = "Shoal-Pull-Id"
-"""The header by which a node recognises a repeated pull. Earlier releases ignore it, but refuse `Idempotency-Key`."""
+"""The header by which a node recognises a repeated pull."""
 
 ACTIVE_CONSUMER: Final = "Shoal-Active-Consumer"
-"""The header with the consumer that the caller has last seen active. Earlier releases ignore it."""
+"""The header with the consumer that the caller has last seen active."""
 
 AS_OF: Final = "Shoal-As-Of"
 CREATED: Final = "Shoal-Created"
-"""These headers make late copies of a subscription's PUT and DELETE harmless. Earlier releases ignore them."""
+"""These headers make late copies of a subscription's PUT and DELETE harmless."""
 
 KEPT_SNAPSHOTS: Final = "Shoal-Kept-Snapshots"
 """The header with the versions of the snapshots that a delete has kept, because they cover removed events."""
@@ -48,4 +45,4 @@ REPLICATING: Final = "Shoal-Replicating"
 """The header by which `/livez` says that writes wait for a slow link between members, so a copy would not help."""
 
 CHECK_HASHES: Final = "Shoal-Check-Hashes"
-"""The header by which a read asks that its events be checked against their hashes. Earlier releases ignore it."""
+"""The header by which a read asks that its events be checked against their hashes."""

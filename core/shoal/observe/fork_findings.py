@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Final
 
 from shoal.base.findings import Finding
 from shoal.observe.advice import advise
+from shoal.observe.cluster_view import ClusterMember
 from shoal.observe.incidents import BackupsForked, Disputed, MembersForked, Setup
 from shoal.types import timestamp
 
@@ -14,14 +15,14 @@ KIND: Final = "history-forked"
 _CAUSE: Final = "disks were rolled back or have lost writes"
 
 
-def of_members(members: Sequence[Mapping[str, Any]]) -> Finding:
-    """Report the members that keep a history which the cluster has left, given as in `GET /v1/cluster`."""
-    names = [each["id"] for each in members]
+def of_members(members: Sequence[ClusterMember]) -> Finding:
+    """Report the members that keep a history which the cluster has left."""
+    names = [each.id for each in members]
     what = (
         f"the history of {' and '.join(names)} has acknowledged events that the other members lack, because their "
         f"{_CAUSE}. Only the side with a quorum serves requests"
     )
-    urls = {each["id"]: None if each["role"] == "witness" else each["url"] or "URL" for each in members}
+    urls = {each.id: None if each.role == "witness" else each.url or "URL" for each in members}
     remedy = advise(MembersForked(urls))
     return Finding(KIND, "critical", what, remedy, data={"members": names}).due_to(KIND)
 

@@ -81,8 +81,8 @@ class Gate:
         if firmware.feature_level >= level:
             return None
         return (
-            f"Version {firmware.version} reads data up to feature level {firmware.feature_level}, but level {level} "
-            "has been confirmed. To go back that far, restore a backup from before `shoal cluster confirm`."
+            f"Version {firmware.version} reads data up to feature level {firmware.feature_level}, but the data is at "
+            f"level {level}. To go back that far, restore a backup from before the data reached that level."
         )
 
     async def _append_and_read(self, system: SystemStatus) -> None:

@@ -6,8 +6,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from shoal.client.support import lacks_field
-from shoal.errors import InvalidRequest, NotFound, Unreachable
+from shoal.errors import NotFound, Unreachable
 from shoal.firmware.device import Restored, SalvageStatus, StartRestore
 from shoal.firmware.status import REPAIR_PORT
 from shoal_host.admin.board_job import BoardJob, Show
@@ -21,14 +20,7 @@ async def check_board(client: DeviceClient, request: StartRestore, show: Show) -
     """Wait for any restore that is running, and return the board's name. Raises ShoalError if it would refuse."""
     job = await _job(client, show)
     await job.result("/restore")
-    try:
-        await job.ask(lambda each: each.change("POST", "/restore", request))
-    except InvalidRequest as error:
-        if lacks_field(error, "backup_key"):
-            raise Failure(
-                "the card's firmware is too old for --key-file: update it with `shoal ota push`"
-            ) from None
-        raise
+    await job.ask(lambda each: each.change("POST", "/restore", request))
     return (await job.ask(DeviceClient.status)).system.name
 
 
@@ -52,12 +44,12 @@ async def restore_board(
 
 async def _job(client: DeviceClient, show: Show) -> BoardJob:
     try:
+        await client.require_release()
         return BoardJob(client, await client.get("/restore", SalvageStatus), show, AGAIN)
     except Unreachable as error:
         error.add_note(f"during a restore, a board responds only on port {REPAIR_PORT}: use that, or wait")
         raise
     except NotFound:
         raise Failure(
-            f"{client.url} is not a shoal card, or its firmware is too old for a restore. Update a card with "
-            "`shoal ota push`. On any other machine, restore with --service or --data-dir"
+            f"{client.url} is not a shoal card. On any other machine, restore with --service or --data-dir"
         ) from None

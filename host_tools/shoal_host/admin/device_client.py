@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from pathlib import Path
@@ -18,6 +19,7 @@ from shoal.base.backoff import backoff
 from shoal.client.http_messages import HttpRequest
 from shoal.client.http_request import HttpExchange, tls_context_for
 from shoal.client.members import is_node_url
+from shoal.client.releases import require_release
 from shoal.errors import BodyTooLarge, ConfigError, DiskFull, Unavailable, Unreachable
 from shoal.firmware.device import CHUNK_BYTES, DeviceStatus, LogText, Upload
 from shoal.firmware.status import REPAIR_PORT
@@ -46,6 +48,12 @@ class DeviceClient:
     async def status(self) -> DeviceStatus:
         """The state of the board."""
         return await self.get("", DeviceStatus)
+
+    async def require_release(self) -> DeviceStatus:
+        """Like `status`, but raise OutdatedNode if the board's release is too old for the commands."""
+        status = await self.status()
+        require_release(self.url, status.system.release.feature_level)
+        return status
 
     async def log(self, service: str, cursor: str | None = None) -> LogText:
         """Return the output of a service. If `cursor` from an earlier response is given, return only newer output."""
@@ -138,12 +146,13 @@ def _read(file: Path | BinaryIO, start: int, size: int) -> bytes:
 
 
 @asynccontextmanager
-async def open_exchange(token: str | None, ca_file: Path | None) -> AsyncIterator[HttpExchange]:
-    """Yield an HTTP session that sends `token` and trusts `ca_file`. Raises ConfigError."""
+async def open_exchange(
+    token: str | None, trust: Path | ssl.SSLContext | None
+) -> AsyncIterator[HttpExchange]:
+    """Yield an HTTP session that sends `token` and trusts a CA file or a TLS context. Raises ConfigError."""
     check_sendable(token or "")
-    exchange = HttpExchange(
-        token, None if ca_file is None else await asyncio.to_thread(tls_context_for, ca_file)
-    )
+    tls = await asyncio.to_thread(tls_context_for, trust) if isinstance(trust, Path) else trust
+    exchange = HttpExchange(token, tls)
     try:
         yield exchange
     finally:

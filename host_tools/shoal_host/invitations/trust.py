@@ -14,11 +14,11 @@ from shoal.base.address import split_address
 from shoal.base.transports import abort
 from shoal.client.http_request import tls_context_for
 from shoal.errors import ConfigError
+from shoal.observe.cluster_view import Cluster
 from shoal.security.authority import IF_LOST, Authorities
 from shoal.security.certificates import fingerprint
 from shoal.security.identity import CA_FILE, NO_CHECK_TIME
 from shoal.system.durable import write_durably
-from shoal_host.admin.cluster_client import View
 from shoal_host.terminal.exits import one_line
 from shoal_host.terminal.output import note
 
@@ -26,25 +26,21 @@ CLIENTS_FILE: Final = "clients.pem"
 """The certificates that clients trust. It is separate from `ca.pem`, whose authorities may sign for members."""
 
 
-async def require_own_authority(view: View, authority: Authorities, ca_dir: Path) -> None:
+async def require_own_authority(view: Cluster, authority: Authorities, ca_dir: Path) -> None:
     """Raise ConfigError unless the members and a node of this authority would accept each other."""
     tls = await asyncio.to_thread(tls_context_for, ca_dir / CA_FILE)
     tls.check_hostname = False
-    addresses = [address for each in view["members"] if each["alive"] for address in each["addresses"]]
+    addresses = [address for each in view.members if each.alive for address in each.addresses]
     refusals = await asyncio.gather(*(_refusal(address, tls) for address in addresses))
-    # There are two checks, and either may be impossible: earlier releases list no authorities, and a firewall may keep
-    # this machine from the peer ports. A refusal of "" means that a member's certificate was accepted.
-    listed = view.get("authorities")
+    # A firewall may keep this machine from the peer ports. A refusal of "" means that a certificate was accepted.
     is_verified = "" in refusals
-    is_unlisted = listed and fingerprint(authority.signing.certificate).hex() not in listed
+    is_unlisted = fingerprint(authority.signing.certificate).hex() not in view.authorities
     if is_unlisted or (any(refusals) and not is_verified):
         raise ConfigError(
             "--ca-dir",
             f"{ca_dir} is not the authority that the members use, although it has their cluster's name: "
             f"pass a current copy of the first board's shoal-ca. {IF_LOST}",
         )
-    if not listed and not is_verified:
-        note(f"no peer port responds to this machine, so make sure that {ca_dir} is the cluster's authority")
 
 
 def trusted_by_clients(ca_dir: Path, others: Sequence[Path]) -> str:
@@ -59,13 +55,13 @@ def trusted_by_clients(ca_dir: Path, others: Sequence[Path]) -> str:
     return "\n".join(dict.fromkeys(kept + added)) + "\n"
 
 
-async def name_clients_file(view: View, ca_dir: Path, trusted: str) -> None:
+async def name_clients_file(view: Cluster, ca_dir: Path, trusted: str) -> None:
     """Store the `trusted` certificates in one file, name it, and try it on each running member."""
     file = ca_dir / CLIENTS_FILE
     await asyncio.to_thread(write_durably, file, trusted.encode(), mode=0o644)
     note(f"to verify all members, clients need a copy of {file}, which is not secret")
     tls = await asyncio.to_thread(tls_context_for, file)
-    for url in (each["url"] for each in view["members"] if each["alive"]):
+    for url in (each.url for each in view.members if each.alive):
         if url.startswith("https:") and (why := await _refusal(url.removeprefix("https://"), tls)):
             remedy = "If its authority is missing, append that to the file. Otherwise see `shoal status`"
             note(one_line(f"warning: that file does not verify {url} yet: {why.rstrip('.')}. {remedy}"))

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from shoal.base.address import is_loopback
 from shoal.client.members import all_tls, is_node_url
+from shoal.observe.cluster_view import Cluster
 from shoal.system.text_files import read_text
-from shoal_host.admin.cluster_client import View
 from shoal_host.mp.settings import Settings
 from shoal_host.terminal.exits import USAGE, Failure
 
@@ -57,9 +57,9 @@ def scheme_warnings(settings: Settings, node_urls: Sequence[str]) -> list[str]:
     return [warning] if other else []
 
 
-def cluster_urls(given: Sequence[str], view: View) -> tuple[str, ...]:
+def cluster_urls(given: Sequence[str], view: Cluster) -> tuple[str, ...]:
     """Return `given` plus the URLs of all non-witness members. Drop loopback URLs unless there are no others."""
-    members = [member["url"] for member in view["members"] if member["role"] != "witness"]
+    members = [member.url for member in view.members if member.role != "witness"]
     # If all given URLs use HTTPS, add no member that uses plain HTTP.
     usable = [url for url in members if is_node_url(url) and (all_tls([url]) or not all_tls(given))]
     urls = tuple(dict.fromkeys(url.rstrip("/") for url in (*given, *usable)))

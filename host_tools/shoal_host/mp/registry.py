@@ -7,7 +7,8 @@ from pathlib import Path
 
 import msgspec
 
-from shoal.client.http_messages import HttpRequest
+from shoal.client.calls import Request
+from shoal.client.retry import Effect
 from shoal.errors import AlreadyExists, InvalidRequest, NotFound
 from shoal.features.devices.views import KeyRotation, RegisteredDevice, RegisteredDevices
 from shoal_host.admin.cluster_client import with_cluster
@@ -83,9 +84,11 @@ def revoke_key(target: Target, directory: Path, name: str) -> None:
 
 def request(target: Target, method: str, path: str, body: bytes | None = None) -> bytes:
     """Send a request for `/v1/mp/<path>` to the leader, and return the body of the response."""
-    outgoing = HttpRequest(method, f"/v1/mp/{path}", body=body)
     # A repeated DELETE would report that there was nothing to delete.
-    return with_cluster(target, lambda client: client.send_to_leader(outgoing, repeatable=method != "DELETE"))
+    effect = {"GET": Effect.NONE, "DELETE": Effect.ONCE}.get(method, Effect.IDEMPOTENT)
+    return with_cluster(
+        target, lambda client: client.call(Request(method, f"/v1/mp/{path}", effect, body=body))
+    )
 
 
 def _other_key(directory: Path, name: str) -> Failure:

@@ -6,9 +6,10 @@ from collections.abc import Collection, Sequence
 
 from shoal.firmware.device import DeviceStatus
 from shoal.firmware.update import Firmware
+from shoal.observe.cluster_view import ClusterMember
 from shoal_host.ota.board import require_suitable, update_of
 from shoal_host.ota.bundles import BundleFile
-from shoal_host.ota.preflight import check_interfaces, check_packages, overlay_warnings
+from shoal_host.ota.preflight import check_interfaces, check_levels, check_packages, overlay_warnings
 from shoal_host.terminal.exits import USAGE, Failure
 from shoal_host.terminal.risks import warn
 
@@ -17,7 +18,7 @@ class Goal:
     """What the operator asked a rollout to do: install firmware bundles, or roll back to a version.
 
     `str(goal)` does not depend on the computer that runs the rollout. `accepted` holds the warnings that the user has
-    already seen. All methods may raise Failure.
+    already seen. With `yes`, a board may lose its fallback. All methods may raise Failure.
     """
 
     def __init__(
@@ -27,10 +28,12 @@ class Goal:
         *,
         force: bool,
         ignore_app: bool = False,
+        yes: bool = False,
         disable: Collection[str] = (),
         accepted: Collection[str] = (),
     ) -> None:
         self._bundles = {each.compatible: each for each in bundles}
+        self._yes = yes
         self._disable = disable
         self._accepted = accepted
         self.back_to = back_to
@@ -69,6 +72,13 @@ class Goal:
         raise Failure(
             f"{status.system.name} does not have version {self.back_to}: roll out its bundle instead", USAGE
         )
+
+    def check_levels(self, boards: Collection[DeviceStatus], members: Sequence[ClusterMember]) -> None:
+        """Check that no board is too old for its bundle."""
+        changes = [
+            (it, bundle) for it in boards if (bundle := self._bundles.get(it.system.release.compatible))
+        ]
+        check_levels(changes, members, yes=self._yes)
 
     def preflight(self, boards: Collection[DeviceStatus]) -> None:
         """Check that the new firmware keeps each board's hardware interfaces and can load the user's packages."""

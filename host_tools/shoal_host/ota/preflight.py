@@ -1,4 +1,4 @@
-"""Checks, before any board is updated, that the user's program can still run on the new firmware.
+"""Checks, before any board is updated, that it can fall back, and that the user's program can still run.
 
 The firmware must keep the Python version, the interfaces and the overlay's files that the program needs.
 
@@ -9,11 +9,13 @@ has added to an image.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
+from shoal.client.releases import OLDEST_RELEASE
 from shoal.firmware.device import DeviceStatus
 from shoal.firmware.update import Firmware
+from shoal.observe.cluster_view import ClusterMember
 from shoal_host.image.overlay_record import dropped_files
 from shoal_host.ota.board import app_is_failing, update_of
 from shoal_host.ota.bundles import BundleFile
@@ -27,6 +29,35 @@ _UNNAMED_PYTHON: Final = "3.11"
 _OVERLAY_LEVEL: Final = 4
 """Firmware bundles below this feature level do not record their overlay."""
 _REMEDY: Final = "add --ignore-app, and run `shoal app push` again after the update"
+
+
+def check_levels(
+    changes: Sequence[tuple[DeviceStatus, BundleFile]], members: Sequence[ClusterMember], *, yes: bool
+) -> None:
+    """Raise Failure if boards are too old to run beside their next firmware, or without `yes` to fall back from it.
+
+    `members` are those of the boards' cluster, if they are known.
+    """
+    oldest_level = max((bundle.oldest_level for _, bundle in changes), default=1)
+    cards = {
+        it.system.name for it, bundle in changes if it.system.release.feature_level < bundle.oldest_level
+    }
+    peers = {each.id for each in members if 0 < each.latest_level < oldest_level}  # 0 means unknown
+    if len(members) > 1 and (old := cards | peers):
+        raise Failure(
+            f"no board was changed. A release before {OLDEST_RELEASE} runs on {', '.join(sorted(old))}, and the new "
+            f"version refuses such members. First roll out a bundle that shoal {OLDEST_RELEASE}.0 has built, and then "
+            "this one",
+            USAGE,
+        )
+    if cards and not yes:
+        raise Failure(
+            f"no board was changed. A release before {OLDEST_RELEASE} runs on {', '.join(sorted(cards))}, so the board "
+            f"cannot fall back or be rolled back: the new version raises its data to feature level {oldest_level} at "
+            "the first start. Save the data with `shoal backup FILE`, and then add --yes. To keep the way back, or if "
+            f"the board is in a cluster, first install a bundle that shoal {OLDEST_RELEASE}.0 has built",
+            USAGE,
+        )
 
 
 def check_packages(changes: Iterable[tuple[DeviceStatus, Firmware, str | None]], *, ignore_app: bool) -> None:

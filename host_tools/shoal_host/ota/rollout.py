@@ -63,6 +63,10 @@ async def roll_out(target: Target, goal: Goal, *, resume: bool, allow_outage: bo
         attempt_ms=5_000,
     )
     async with store, open_cluster(target) as cluster:
+        # Refuse before the plan is stored. A board that does not respond now is checked when the cluster is healthy.
+        with suppress(Unavailable):
+            found = await survey(cluster)
+            goal.check_levels(found.devices.values(), found.listed)
         stored_plan, version = await read_plan(store)
         plan = claim(stored_plan, str(goal), secrets.token_hex(8), resume=resume)
         return await _Rollout(cluster, store, goal, allow_outage, watch_s, plan, version).run(resume=resume)
@@ -120,6 +124,7 @@ class _Rollout:
             if self.plan.restart is not None:
                 await self._take_over(self.plan.restart, resume=resume)
             found = await self._healthy()
+            self.goal.check_levels(found.devices.values(), found.listed)
             self.goal.preflight(found.devices.values())
             await self._step(found)
             while self.plan.state == "running":

@@ -13,11 +13,12 @@ from shoal.base.address import join_address
 from shoal.errors import NotFound
 from shoal.firmware.device import DeviceStatus
 from shoal.firmware.status import REPAIR_PORT
+from shoal.observe.cluster_view import ClusterMember
 from shoal_host.admin.cluster_client import ClusterClient, open_cluster
 from shoal_host.arguments.options import DEFAULT_URL, Target
 from shoal_host.ota.board import Board, failure_count, require_suitable, update_of
 from shoal_host.ota.bundles import BundleFile
-from shoal_host.ota.preflight import check_interfaces, check_packages, overlay_warnings
+from shoal_host.ota.preflight import check_interfaces, check_levels, check_packages, overlay_warnings
 from shoal_host.ota.survey import prepare_restart
 from shoal_host.terminal.exits import NOT_FOUND, USAGE, Failure
 from shoal_host.terminal.risks import warn
@@ -42,15 +43,16 @@ class SingleUpdate:
         *,
         force: bool,
         reboot: bool,
+        yes: bool = False,
         disable: Collection[str] = (),
         accepted: Collection[str] = (),
     ) -> tuple[DeviceStatus, int]:
         """Install `bundle` on the board. Return the board's final status and the number of bytes sent.
 
-        `accepted` holds the warnings that the user has already seen.
+        `accepted` holds the warnings that the user has already seen. With `yes`, the board may lose its fallback.
         """
         async with open_cluster(self.target) as cluster:
-            board, store_url = await self._find(cluster)
+            board, store_url, members = await self._find(cluster)
             require_suitable(board.status, bundle, force=force)
             update = update_of(board.status)
             # The board already runs this bundle, as when an interrupted command is repeated, so only wait for the end
@@ -59,6 +61,7 @@ class SingleUpdate:
             if update.running == bundle.firmware and (update.phase == "trying" or not force):
                 await board.until_confirmed(bundle.firmware, failure_count(board.status))
                 return board.status, 0
+            check_levels([(board.status, bundle)], members, yes=yes)
             check_interfaces([(board.status, bundle)], disable)
             # Without a restart the user's program keeps running, so unsuitable packages cause only a warning.
             check_packages(
@@ -74,7 +77,7 @@ class SingleUpdate:
     async def rollback(self) -> DeviceStatus:
         """Roll the board back, and return its status once it runs the previous version and no trial boot is pending."""
         async with open_cluster(self.target) as cluster:
-            board, store_url = await self._find(cluster)
+            board, store_url, _ = await self._find(cluster)
             update = update_of(board.status)
             if update.previous is None and update.phase != "trying":
                 raise Failure(
@@ -86,17 +89,17 @@ class SingleUpdate:
             await board.restart("/rollback", update.previous)
             return board.status
 
-    async def _find(self, cluster: ClusterClient) -> tuple[Board, str]:
-        """Return the board, and the URL at which its store responds when it works."""
+    async def _find(self, cluster: ClusterClient) -> tuple[Board, str, list[ClusterMember]]:
+        """Return the board, the URL at which its store responds when it works, and the members that it knows."""
         (url,) = cluster.urls
         client = cluster.device(url)
         status = await client.status()
         try:
-            await cluster.view(url)
+            view = await cluster.view(url)
         except NotFound:  # `url` does not serve the store's API, so it must be the agent's repair port.
             store_url = self.store_url or usual_store_url(url)
-            return Board(status, client, cluster.device(store_url), ignore_app=self.ignore_app), store_url
-        return Board(status, client, ignore_app=self.ignore_app), url
+            return Board(status, client, cluster.device(store_url), ignore_app=self.ignore_app), store_url, []
+        return Board(status, client, ignore_app=self.ignore_app), url, view.members
 
     async def _prepare_restart(self, board: Board, store_url: str) -> None:
         # A restart can cost the cluster its quorum only if this board's store runs. It runs if it is ready, or if

@@ -60,13 +60,13 @@ def choose_nodes(given: int, responses: Sequence[NodeResponse]) -> dict[str, str
         if each.error is not None:
             raise each.error
     found = views(responses)
-    members = best_view(found)["members"]
-    urls = {each.view["node_id"]: each.url for each in reversed(responses) if each.view is not None}
-    if len({view["cluster_id"] for view in found}) > 1 or urls.keys() - {member["id"] for member in members}:
+    members = best_view(found).members
+    urls = {each.view.node_id: each.url for each in reversed(responses) if each.view is not None}
+    if len({view.cluster_id for view in found}) > 1 or urls.keys() - {member.id for member in members}:
         raise Failure(
             "these nodes are not members of one cluster: test each cluster or single node alone", USAGE
         )
-    wanted = [member["id"] for member in members if member["role"] != "witness"]
+    wanted = [member.id for member in members if member.role != "witness"]
     if away := [name for name in wanted if name not in urls]:
         raise Failure(
             f"there can be no verdict without {', '.join(away)}: start every member, and pass an address that this "

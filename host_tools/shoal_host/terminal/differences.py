@@ -20,15 +20,14 @@ _NOT_KEPT: Final[Mapping[NotKept, str]] = {
     ),
     "removed_names": (
         "the types and tags of any removed events are not copied, so a condition or a query may miss those events. "
-        "They need the export of a whole store by 0.10 or later, feature level 9, and an admin for all streams"
+        "They need the export of a whole store by 0.10 or later, and an admin for all streams"
     ),
     "order": (
         "the order between streams may differ from the original's, because this store had later events already, or "
         "because some come from archives"
     ),
     "appends": (
-        "some events that were appended together were not stored together, because of a limit, a refused stream or a "
-        "feature level below 9"
+        "some events that were appended together were not stored together, because of a limit or a refused stream"
     ),
 }
 _OF_STREAMS: Final = {
@@ -41,7 +40,7 @@ _OF_STREAMS: Final = {
         "original's. Check their state before you rely on it"
     ),
     "without_beginning": (
-        "these streams lack their first events, but look whole. To record that, an import needs feature level 9, "
+        "these streams lack their first events, but look whole. To record that, an import needs "
         "an admin for all streams, and a stream without events"
     ),
     "with_deleted_events": (

@@ -280,7 +280,9 @@ async def clustered_gateway() -> AsyncIterator[Gateway]:
     members = [{"id": "A", "url": "http://a", "role": "leader", "alive": True}]
     quorum = {"size": 1, "alive": 1, "margin": 0}
     async with ScriptedNode() as node:
-        node.cluster = json_response({"node_id": "A", "leader": "A", "members": members, "quorum": quorum})
+        node.cluster = json_response(
+            {"node_id": "A", "leader": "A", "members": members, "quorum": quorum, "latest_level": 9}
+        )
         async with Gateway(node.url) as made:
             yield made
 

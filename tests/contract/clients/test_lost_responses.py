@@ -26,12 +26,15 @@ from shoal.errors import InvalidRequest, ShoalError
 from shoal.features.alarms.rules import AlarmRule, SilentCondition
 from shoal.features.connectors.definitions import OutputDefinition
 from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal.model.time.views import ShownCorrection
 from shoal.types import EventFilter, NewEvent, Query, QueryItem, StreamWrite
 from shoal_host.admin import adopt, cluster_client, token_client
 from shoal_host.arguments.options import Target
+from shoal_host.commands.boards import cluster, cluster_time
 from shoal_host.invitations import inviter
 from shoal_host.mp import registry
 from shoal_host.mp.releases import signed_release
+from tests.support.fakes.cluster_views import cluster_view
 from tests.support.random_calls import METHODS, Call, Caller, Lease, comparable
 
 NUMBERS = count()
@@ -41,7 +44,7 @@ NAMED = [NewEvent("t", {}, event_id="new", occurred_at=THEN)]
 RULE = AlarmRule(SilentCondition("s"), for_ms=3_600_000)
 REMOVAL = {"keep_versions": 1, "require_snapshot": False, "force": True}
 KEY = Ed25519PrivateKey.generate()
-CORRECTION = {"id": "c", "from_position": 1, "to_position": 2, "shift_us": 1_000_000}
+CORRECTION = ShownCorrection("c", 1, 2, 1_000_000)
 
 
 def call(method, *args, **named):
@@ -77,9 +80,9 @@ RECOVERED = [
     call("alarms.unmute", "alarm"),
     call("connectors.set", "new"),
     call("connectors.test", "out"),
-    call("host.confirm"),
-    call("host.correct"),
-    call("host.take_back"),
+    call("host._confirm_level"),
+    call("host._save"),
+    call("host._remove"),
     call("host._make_store"),
     call("host.request", "PUT", "devices/{}"),
     call("host.request", "POST", "devices/{}/rotate"),
@@ -126,9 +129,9 @@ READS = [
     *(call("subscriptions.all_stats"), call("retention.get", "policy"), call("alarms.default_targets")),
     *(call(f"{part}.list") for part in ("subscriptions", "retention", "alarms", "connectors")),
     *(call(method, "e1") for method in METHODS if method.startswith("causation")),
-    *(call("host.feature_level"), call("host.listed")),
+    call("host._corrections"),
 ]
-TESTED_ELSEWHERE = {"host.change", "host._send", "host.send", "host._revoke_elsewhere"}
+TESTED_ELSEWHERE = {"host.change", "host.create_token", "host.revoke_token", "host._revoke_elsewhere"}
 """A change of the members is sent once and then looked up, which takes a cluster (tests/integration/cli).
 
 The others change tokens, and have a test of their own below.
@@ -202,8 +205,8 @@ class Trial:
             await store.alarms.set("alarm", RULE)
         if method.startswith("connectors"):
             await self.make(call("connectors.set", "out"))
-        if method == "host.take_back":
-            await self.make(call("host.correct"))
+        if method == "host._remove":
+            await self.make(call("host._save"))
         if method == "host.request":
             await self.make(call(method, "PUT", "devices/{}"))
             await self.make(call(method, "PUT", "releases/{}"))
@@ -230,14 +233,14 @@ class Trial:
             body = json.encode(body) if verb == "PUT" else None
             reply = await asyncio.to_thread(registry.request, target, verb, path.format(name), body)
             return reply and {key: value for key, value in json.decode(reply).items() if key != "salt"}
-        args = {
-            "correct": (name, CORRECTION),
-            "take_back": (name, "c"),
-            "listed": (f"/v1/stores/{name}/corrections", "corrections"),
-            "confirm": (LATEST_LEVEL,),
-        }
+        command, *args = {
+            "_save": (cluster_time, name, CORRECTION),
+            "_remove": (cluster_time, name, "c"),
+            "_corrections": (cluster_time, name),
+            "_confirm_level": (cluster, LATEST_LEVEL),
+        }[method]
         async with cluster_client.open_cluster(target) as client:
-            return await getattr(client, method)(*args.get(method, ()))
+            return await getattr(command, method)(client, *args)
 
     async def effect(self, method):
         """Return all that can be read from the store, apart from ids and counts of deliveries."""
@@ -250,7 +253,7 @@ class Trial:
             await self.make(call("snapshots.list", "s")),
             await self.make(call("subscriptions.parked", "sub")),
             [(each.in_flight, each.waiting, each.lag) for each in await self.store.subscriptions.all_stats()],
-            await self.make(call("host.listed")),
+            await self.make(call("host._corrections")),
         ]
         if method.startswith(("alarms", "connectors")):
             found.append(await self.make(call(f"{method.partition('.')[0]}.list")))
@@ -300,15 +303,12 @@ def _id(made):
     ],
     ids=_id,
 )
-async def test_a_lost_response_changes_neither_effect_nor_result(shoald, made, monkeypatch):
-    monkeypatch.setattr(cluster_client, "RETRY_DELAY_S", 0)
+async def test_a_lost_response_changes_neither_effect_nor_result(shoald, made):
     async with new_trial(shoald, made.method) as trial:
         result, requests = await trial.make(made), trial.proxy.requests
         effect = await trial.effect(made.method)
     assert "InvalidRequest" not in str(result)
     async with new_trial(shoald, made.method) as trial:
-        # The command line repeats a request after a gateway's error, but not after a broken connection.
-        trial.proxy.gateway = made.method.startswith("host.")
         trial.proxy.lost = requests
         disturbed = await trial.make(made)
         if made in UNKNOWN:
@@ -320,12 +320,11 @@ async def test_a_lost_response_changes_neither_effect_nor_result(shoald, made, m
 
 
 @pytest.mark.slow
-async def test_a_lost_response_does_not_change_what_a_read_returns(shoald, monkeypatch):
-    monkeypatch.setattr(cluster_client, "RETRY_DELAY_S", 0)
+async def test_a_lost_response_does_not_change_what_a_read_returns(shoald):
     async with new_trial(shoald, "") as trial:
         for made in READS:
             result = await trial.make(made)
-            trial.proxy.lost, trial.proxy.gateway = trial.proxy.requests + 1, made.method.startswith("host.")
+            trial.proxy.lost = trial.proxy.requests + 1
             assert await trial.make(made) == result, made
             assert trial.proxy.requests > trial.proxy.lost, made
 
@@ -359,8 +358,7 @@ async def test_a_change_of_tokens_is_sent_once(shoald, capsys):
             await asyncio.to_thread(token_client.create_token, target, "read", "", [], 0)
         assert (raised.value.outcome, proxy.requests) == ("unknown", 1)
         proxy.lost = 2
-        async with cluster_client.open_cluster(target) as client:
-            await inviter._revoke_elsewhere(target, {"members": [{"url": target.urls[0]}]}, client._exchange)
+        await inviter._revoke_elsewhere(target, cluster_view(members=[{"url": target.urls[0]}]), None)
         assert (proxy.requests, "may be left over" in capsys.readouterr().err) == (2, True)
 
 
@@ -372,12 +370,11 @@ async def test_no_call_is_left_out():
         *(f"{part}.{name}" for part, cls in parts.items() for name in vars(cls) if name[0] != "_"),
     }
     sources = (path.read_text() for path in Path(shoal_host.__file__).parent.rglob("*.py"))
-    offered |= {
+    offered |= {"host._corrections"} | {
         f"host.{node.name}"
         for source in sources
-        if ".send_to_leader(" in source
+        if "Effect." in source
         for node in ast.walk(ast.parse(source))
-        if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef))
-        and ".send_to_leader(" in ast.unparse(node)
+        if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)) and "Effect." in ast.unparse(node)
     }
     assert {each.method for each in RECOVERED + UNKNOWN + READS} | TESTED_ELSEWHERE == offered

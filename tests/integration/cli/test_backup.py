@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
+from shoal.http.protocol.context import echoed
 from shoal.storage.transfer.importer import Importer
 from shoal_host.terminal.atomic_file import new_file
 from shoal_host.terminal.exits import Failure
@@ -38,7 +39,7 @@ async def test_a_node_is_restored_from_a_backup_and_its_increment(tmp_path: Path
         assert code == 0
         assert output.startswith(f"{monday}: {monday.stat().st_size:,} bytes, SHA-256 ")
         await server.append("s", 2)
-        code, output = await shoal("backup", tuesday, "--since", monday, "--json", "--url", server.url)
+        code, output = await shoal("backup", tuesday, "--after", monday, "--json", "--url", server.url)
         document = json.loads(output)
         assert (code, document["file"], document["bytes"]) == (0, str(tuesday), tuesday.stat().st_size)
         assert bytes.fromhex(document["sha256"]) == tuesday.read_bytes()[-32:]
@@ -84,13 +85,13 @@ async def test_an_existing_file_is_never_replaced(tmp_path: Path) -> None:
 
 async def test_a_damaged_base_backup_is_reported_before_a_node_is_contacted(tmp_path: Path) -> None:
     (tmp_path / "monday").write_bytes(b"SHOALBAK\1\0\0\0" + b"x" * 100)
-    code, output = await shoal("backup", tmp_path / "tuesday", "--since", tmp_path / "monday")
+    code, output = await shoal("backup", tmp_path / "tuesday", "--after", tmp_path / "monday")
     assert (code, "monday is damaged, or was not copied completely" in output) == (7, True)
 
 
 async def cut_short(request: web.BaseRequest) -> web.StreamResponse:
     """Sends part of a response and closes the connection."""
-    response = web.StreamResponse()
+    response = web.StreamResponse(headers=echoed(request.headers))
     await response.prepare(request)
     await response.write(b"x" * 5_000)
     assert request.transport is not None
@@ -108,7 +109,6 @@ async def wrong(_: web.BaseRequest) -> web.StreamResponse:
     [
         (cut_short, 5, "the connection broke after 5,000 bytes, and nothing was kept"),
         (wrong, 1, "the download does not match its checksum, and nothing was kept"),
-        (problem(404, "not-found"), 4, "the node's release does not support backups: update it first"),
         (problem(503, "no-leader"), 5, "--local"),
         (problem(429, "too-busy"), 5, "try again"),
     ],
@@ -135,7 +135,7 @@ async def test_the_next_node_is_asked_when_one_is_unavailable(tmp_path: Path) ->
 @pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGTERM])
 async def test_a_signal_leaves_nothing(tmp_path: Path, ending: signal.Signals) -> None:
     async def stalls(request: web.BaseRequest) -> web.StreamResponse:
-        response = web.StreamResponse()
+        response = web.StreamResponse(headers=echoed(request.headers))
         await response.prepare(request)
         await response.write(b"x" * 100_000)
         await asyncio.Event().wait()

@@ -15,7 +15,7 @@ from click.testing import CliRunner, Result
 from shoal import __version__
 from shoal.errors import NoLeader, NotFound, OutcomeUnknown, Unavailable
 from shoal.http import Connections, Service
-from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal.model.machine.feature_levels import CHANGES, LATEST_LEVEL
 from shoal.security.certificates import make_ca
 from shoal.security.identity import issue
 from shoal.security.tokens import TokenFile
@@ -218,10 +218,7 @@ async def test_the_next_url_is_tried_when_one_is_unreachable(tmp_path: Path) -> 
         assert one.changes == [("remove", "n3")]
 
 
-async def test_a_temporarily_refused_change_is_retried(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(cluster_client, "RETRY_DELAY_S", 0)
+async def test_a_temporarily_refused_change_is_retried(tmp_path: Path) -> None:
     one = FakeCluster("n1")
     async with served(tmp_path, one) as (url,):
         one.refusals = [Unavailable("another change is under way"), NoLeader("nobody")]
@@ -239,7 +236,7 @@ async def test_a_change_with_a_lost_response_is_checked_against_the_members(
 
     A response can be lost because a leader that removes itself may stop before it responds.
     """
-    monkeypatch.setattr(cluster_client, "RETRY_DELAY_S", 0)
+    monkeypatch.setattr(cluster_client, "POLL_S", 0)
     one = FakeCluster("n1")
     async with served(tmp_path, one) as (url,):
         one.has("n1", "n2", url=url)
@@ -278,7 +275,11 @@ async def test_recovery_requires_typing_the_names(tmp_path: Path) -> None:
         await shoal("cluster", "recover", "--url", url, "--url", other, code=2)
 
 
-async def test_confirming_a_feature_level_lists_the_changes_and_asks_first(tmp_path: Path) -> None:
+async def test_confirming_a_feature_level_lists_the_changes_and_asks_first(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(CHANGES, LATEST_LEVEL, ("events get a new field",))
+    monkeypatch.setattr("shoal.model.machine.feature_levels.OLDEST_RUNNING", LATEST_LEVEL - 1)
     one = FakeCluster("n1")
     async with served(tmp_path, one) as (url,):
         confirm = ("cluster", "confirm", "--url", url)
@@ -289,7 +290,7 @@ async def test_confirming_a_feature_level_lists_the_changes_and_asks_first(tmp_p
         one.level.waits_for = []
         for typed in ("n\n", ""):
             refused = await shoal(*confirm, stdin=typed, code=2)
-            assert "is refused with event-deleted" in refused.stderr
+            assert "- events get a new field" in refused.stderr
             assert "can then no longer open the data" in refused.stderr
             assert "in a script, pass --yes" in refused.stderr
         assert one.level.confirmed == 1
@@ -576,7 +577,7 @@ async def test_a_transfer_with_an_unknown_outcome_is_not_sent_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The target may have taken over late, and would then hand the leadership back."""
-    monkeypatch.setattr(cluster_client, "RETRY_DELAY_S", 0)
+    monkeypatch.setattr(cluster_client, "POLL_S", 0)
     one = FakeCluster("n1")
     async with served(tmp_path, one) as (url,):
         one.refusals = [Unavailable("n2 did not take over in time", outcome="unknown")]

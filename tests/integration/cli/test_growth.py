@@ -14,6 +14,7 @@ from shoal.security.authority import Authorities, create_authority
 from shoal.system.durable import write_durably
 from shoal_host.invitations.trust import require_own_authority
 from tests.integration.cli.test_cluster import shoal
+from tests.support.fakes.cluster_views import cluster_view
 from tests.support.fixtures.alarms import HOT, SECRET, hurry, measure, set_alarm, shown, webhook
 from tests.support.fixtures.cluster import CLUSTER, in_process_cluster
 from tests.support.fixtures.http_node import running_node
@@ -88,11 +89,11 @@ async def test_notifications_arrive_once_the_target_has_a_name_on_the_network(cl
         assert "loopback" not in await invite(cluster)
 
 
-@pytest.mark.parametrize("unknown", ["authorities", "members"], ids=["earlier release", "firewall"])
-async def test_another_authority_of_the_same_name_is_refused(cluster, tmp_path, unknown):
+@pytest.mark.parametrize("hidden", [{}, {"members": []}], ids=["peer ports respond", "firewall"])
+async def test_another_authority_of_the_same_name_is_refused(cluster, tmp_path, hidden):
     member = await cluster.grow(1)
     await eventually(lambda: member.node.view()["members"][0]["addresses"])
-    view = await member.view() | {unknown: []}
+    view = cluster_view(**await member.view() | hidden)
     own = Authorities(cluster.authority, cluster.authority.certificate, "begin")
     await require_own_authority(view, own, tmp_path / "ca")
     other = await asyncio.to_thread(create_authority, tmp_path / "other", CLUSTER)

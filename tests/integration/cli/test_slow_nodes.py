@@ -14,8 +14,9 @@ from aiohttp import web
 
 from shoal import ANY_VERSION, EventFilter, NewEvent, connect
 from shoal.base import timeouts
-from shoal.client.http_messages import HttpRequest
+from shoal.client.calls import Request
 from shoal.client.http_request import HttpExchange
+from shoal.client.retry import Effect
 from shoal.errors import NoLeader, Timeout, Unreachable
 from shoal.features.board_agent import feature
 from shoal.firmware.device import DeviceStatus
@@ -27,6 +28,7 @@ from shoal_host.admin import cluster_client
 from shoal_host.arguments.options import Target
 from shoal_host.local.children import poll
 from shoal_host.ota.waiting import polls
+from tests.support.fakes.cluster_views import cluster_view
 from tests.support.fakes.scripted_node import (
     ScriptedNode,
     event_stream,
@@ -47,7 +49,7 @@ STORED = json_response({"stream_id": "s", "first_version": 0, "version": 0})
 def _short_limits(monkeypatch):
     monkeypatch.setattr(timeouts, "SHORT", timeouts.Limits(40, 80))
     monkeypatch.setattr(timeouts, "RETRY_MS", 50)
-    monkeypatch.setattr(cluster_client, "RETRY_DELAY_S", 0.01)
+    monkeypatch.setattr(cluster_client, "POLL_S", 0.01)
 
 
 def late(step):
@@ -59,7 +61,7 @@ def late(step):
 
 
 def view(node_id, *members):
-    return json_response({"node_id": node_id, "role": "leader", "members": members})
+    return json_response(msgspec.to_builtins(cluster_view(node_id=node_id, members=members)))
 
 
 async def serve(request):
@@ -101,8 +103,9 @@ async def callers(keys):
         async def make(*delays_s, **options):
             urls = tuple([await link(each) for each in delays_s])
             store = await stack.enter_async_context(connect(*urls, tls=keys[1], attempt_ms=30, **options))
-            stack.push_async_callback((exchange := HttpExchange(None, keys[1])).close)
+            exchange = HttpExchange(None, keys[1])
             cluster = cluster_client.ClusterClient(Target(urls, None, "main"), exchange)
+            stack.push_async_callback(cluster.aclose)
             return SimpleNamespace(store=store, cluster=cluster, exchange=exchange, connections=connections)
 
         yield make
@@ -139,7 +142,7 @@ async def download(by):
 
 
 async def change(by):
-    await by.cluster.send_to_leader(HttpRequest("POST", "/v1/cluster/confirm"))
+    await by.cluster.call(Request("POST", "/v1/cluster/confirm", Effect.IDEMPOTENT))
 
 
 CALLS = (read, append, write_once, long_request, tail, members, download, change)

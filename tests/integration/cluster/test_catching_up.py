@@ -14,6 +14,7 @@ from shoal.storage.transfer.exporter import Exporter
 from shoal.storage.transfer.incoming_database import IncomingStore
 from shoal_host.invitations.admission import next_step
 from tests.support.erasure import erased
+from tests.support.fakes.cluster_views import cluster_view
 from tests.support.fixtures.cluster import in_process_cluster, voters
 from tests.support.waiting import equal_to, eventually
 
@@ -161,7 +162,7 @@ async def test_a_copy_outlasts_long_steps_and_shows_them(cluster, monkeypatch, c
         await asyncio.sleep(3)
         assert shown() == text
         for member in cluster.up.values():
-            assert [each.level for each in of_own_view(member.node.view())] == ["info"]
+            assert [each.level for each in of_own_view(cluster_view(**member.node.view()))] == ["info"]
 
     monkeypatch.setattr(catch_up, "SILENCE_S", 2)
     monkeypatch.setattr(member_progress, "STALLED_MS", 2_000)

@@ -248,13 +248,18 @@ async def test_tls_and_tokens_are_checked_and_each_mistake_has_a_remedy(server, 
     ],
 )
 async def test_only_a_response_about_the_batch_refuses_it_and_a_web_page_is_not_a_delivery(status, outcome):
-    script = [("200 OK\r\nShoal-History: h", '{"refused":{}}'), (f"{status} X", "<html>")]
+    script = [
+        ("200 OK", '{"members":[],"latest_level":9}'),
+        ("200 OK\r\nShoal-History: h", '{"refused":{}}'),
+        (f"{status} X", "<html>"),
+    ]
 
     async def proxy(reader, writer):
         head, body = script.pop(0)
         request = (await reader.readuntil(b"\r\n\r\n")).lower()
-        sent = await reader.readexactly(int(request.split(b"content-length: ")[1].split()[0]))
-        assert gzip.decompress(sent).startswith(b'{"events"')
+        if not request.startswith(b"get /v1/cluster "):
+            sent = await reader.readexactly(int(request.split(b"content-length: ")[1].split()[0]))
+            assert gzip.decompress(sent).startswith(b'{"events"')
         writer.write(f"HTTP/1.1 {head}\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode())
         await writer.drain()
 

@@ -14,6 +14,7 @@ from subprocess import run
 import pytest
 import pytest_asyncio
 
+from tests.support.fakes.cluster_views import cluster_view
 from tests.support.waiting import equal_to, eventually
 
 pytest.importorskip("nats", reason="JETSTREAM IS NOT TESTED: install nats-py")
@@ -341,7 +342,9 @@ async def test_forwarding_resumes_after_nats_was_killed(tmp_path):
             for node in nodes:
                 assert "NATS" in (await node.call("GET", "/readyz")).json["detail"]
                 assert "NATS" in "".join((await node.call("GET", "/v1/health")).json["problems"])
-                found = diagnose([NodeResponse(node.url, (await node.call("GET", "/v1/cluster")).json, None)])
+                found = diagnose(
+                    [NodeResponse(node.url, cluster_view(**(await node.call("GET", "/v1/cluster")).json))]
+                )
                 assert found[0].what == "the log in JetStream cannot be written"
             nats.servers[0].start()
             for node in nodes:

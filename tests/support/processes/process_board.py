@@ -22,6 +22,7 @@ from shoal.firmware.blocks import CardFile
 from shoal.firmware.bundle import read_bundle
 from shoal.firmware.environment import decode_environment
 from shoal.firmware.status import CrashNote, ServiceStatus
+from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal_device import repair
 from shoal_device.board_agent import BoardAgent
 from shoal_device.monitor import Settings
@@ -95,7 +96,7 @@ class ProcessBoard:
     def _run(self, slot: str, version: str, token: str) -> None:
         paths, works = self.paths, version != "storeless"
         paths.reboot_request.unlink(missing_ok=True)
-        release = msgspec.structs.replace(RELEASE, version=version)
+        release = msgspec.structs.replace(RELEASE, version=version, feature_level=LATEST_LEVEL)
         identity = {"name": self.name, "release": release, "slot": slot, "boot_id": str(uuid.uuid4())}
         services = {"store": ServiceStatus(2, 1, None)}
         if version in self.programs:

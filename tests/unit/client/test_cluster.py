@@ -450,18 +450,15 @@ def certificate(directory: Path) -> tuple[ssl.SSLContext, str]:
 def test_closing_leaves_no_socket_of_an_abandoned_tls_request(tmp_path):
     context, pem = certificate(tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as pool:
-        # The node answers neither the requests nor the client's wish to end TLS.
-        accepted = [
-            pool.submit(lambda: context.wrap_socket(listener.accept()[0], server_side=True)) for _ in "ab"
-        ]
+        # The node answers neither the request nor the client's wish to end TLS.
+        accepted = pool.submit(lambda: context.wrap_socket(listener.accept()[0], server_side=True))
         url = f"https://127.0.0.1:{listener.getsockname()[1]}"
         with sync.connect(url, tls=ssl.create_default_context(cadata=pem), timeout_ms=500) as store:
             with pytest.raises(Timeout):
                 store.streams.read("s")
             sockets = list(store._store._transport._exchange._sockets)
         left = [each for each in sockets if each.fileno() >= 0]
-        for each in accepted:
-            each.result().close()
+        accepted.result().close()
     assert sockets
     assert left == []
 

@@ -39,11 +39,12 @@ async def test_the_time_limit_decides_unless_attempts_are_counted(
     clients, call, options, was_reached, waited_ms
 ):
     async with ScriptedNode(hang_up) as node:
-        node.channel = node.cluster = node.alive = hang_up
+        node.channel = node.alive = hang_up
         store = clients.connect(node, **options)
         if was_reached:
             node.script.insert(0, json_response({"streams": [], "next": None}))
             await store.streams.list_page()
+        node.cluster = hang_up
         with pytest.raises(Unavailable):
             await CALLS[call](store)
     assert sum(clients.pauses.ms) in waited_ms

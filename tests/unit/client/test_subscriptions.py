@@ -171,7 +171,9 @@ async def test_delivery(clients):
     pulled = json_response({"events": [EVENT | {"lease": "l-1", "attempt": 2}]})
     async with ScriptedNode(pulled) as node:
         (event,) = await clients.connect(node).pull("sub", 5, 20, "me")
-        assert sent(node) == [("POST", "/sub/pull", {"count": 5, "wait_ms": 20, "consumer": "me"})]
+        assert sent(node) == [
+            ("POST", "/sub/pull", {"count": 5, "wait_ms": 20, "consumer": "me", "busy_streams": []})
+        ]
     assert (event.lease, event.attempt) == ("l-1", 2)
     assert (event.stream_id, event.version, event.position, event.epoch_us) == ("s", 3, 9, 7)
     assert (event.event_id, event.event_type, event.data) == ("id-1", "e", {"n": 1})
@@ -248,7 +250,7 @@ async def test_a_consumer(clients):
             await consumer.nack(event)
         assert sent(node) == [
             ("PUT", "/sub", {"type": "tags", "selector": "a", "start_from": 3, "pool_size": 4}),
-            ("POST", "/sub/pull", {"count": 10, "wait_ms": 10_000, "consumer": "me"}),
+            ("POST", "/sub/pull", {"count": 10, "wait_ms": 10_000, "consumer": "me", "busy_streams": []}),
             ("POST", "/sub/ack", {"leases": ["l-1"]}),
             ("POST", "/sub/nack", {"leases": ["l-1"], "action": "retry"}),
             ("POST", "/sub/leave", {"consumer": "me"}),
@@ -452,13 +454,6 @@ async def test_a_consumer_waits_for_an_unavailable_node_and_reports_it_once(clie
     assert caplog.text.count("has lost its node") == caplog.text.count("has reached a node again") == 1
 
 
-async def test_a_node_that_does_not_know_busy_streams_is_asked_without_them(clients):
-    refused = problem(400, "invalid-request", detail="Object contains unknown field `busy_streams`")
-    async with ScriptedNode(refused, json_response({"events": []})) as node:
-        assert await clients.connect(node).pull("sub", busy_streams=["a"]) == []
-        assert ["busy_streams" in body for *_, body in sent(node)] == [True, False]
-
-
 async def test_a_read_only_token_can_use_an_existing_subscription(clients):
     refused = problem(403, "forbidden")
     came = json_response({"events": [EVENT | {"lease": "l-1", "attempt": 1}]})
@@ -489,9 +484,3 @@ async def test_a_wait_outlasts_more_failures_than_a_call_retries(clients):
         await clients.connect(node, retry=RetryPolicy(attempts=1)).wait_for("sub", 7)
         assert [(path, body["position"]) for _, path, body in sent(node)] == [("/sub/wait", 7)] * 4
     assert clients.pauses.ms == [100, 100]
-
-
-async def test_a_wait_says_that_a_node_without_its_route_must_be_upgraded(clients):
-    async with ScriptedNode(problem(404, "not-found"), FOUND) as node:
-        with pytest.raises(InvalidRequest, match="upgrade all nodes"):
-            await clients.connect(node).wait_for("sub", 7)

@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from msgspec import to_builtins
 
 from shoal.base.futures import cancel_and_wait
-from shoal.client.retry import RetryPolicy
+from shoal.client.calls import Request
+from shoal.client.retry import Effect, RetryPolicy
 from shoal.errors import Forbidden, OutcomeUnknown
 from shoal.features.alarms.rules import AlarmRule, SilentCondition
 from shoal.features.connectors.definitions import InputDefinition, OutputDefinition
 from shoal_host.admin import cluster_client
 from shoal_host.arguments.options import Target
+from tests.support.fakes.cluster_views import cluster_view
 from tests.support.fakes.scripted_node import ScriptedNode, hang_up, json_response, problem
 from tests.support.fixtures.clients import Clients
 
@@ -61,15 +64,30 @@ async def test_a_write_that_was_not_applied_goes_to_the_next_node(clients, call)
             await call(clients.connect(first, second))
 
 
-async def test_a_command_stays_with_the_node_behind_a_gateway_that_has_lost_the_response(monkeypatch):
-    monkeypatch.setattr(cluster_client, "RETRY_DELAY_S", 0)
+async def test_a_command_stays_with_the_node_behind_a_gateway_that_has_lost_the_response():
     async with (
         ScriptedNode(json_response("", 504), json_response(None, 204)) as first,
         ScriptedNode(REFUSED) as second,
         cluster_client.open_cluster(Target((first.url, second.url), None, "main")) as client,
     ):
-        await client.take_back("main", "correction")
+        await client.call(Request("DELETE", "/v1/stores/main/corrections/c", Effect.IDEMPOTENT))
     assert (len(first.seen), second.seen) == (2, [])
+
+
+@pytest.mark.parametrize("lost", [hang_up, json_response("", 504)], ids=["connection", "gateway"])
+@pytest.mark.parametrize("is_applied", [True, False])
+async def test_a_change_of_members_whose_response_is_lost_is_looked_up_and_not_repeated(
+    monkeypatch, lost, is_applied
+):
+    monkeypatch.setattr(cluster_client, "POLL_S", 0)
+    view = cluster_view(members=[{"id": name} for name in ("a" if is_applied else "ab")])
+    async with ScriptedNode(lost) as first, ScriptedNode(lost) as second:
+        first.cluster = second.cluster = json_response(to_builtins(view))
+        async with cluster_client.open_cluster(Target((first.url, second.url), None, "main")) as client:
+            change = client.change("leave", {"node_id": "b"}, lambda now: len(now.members) == 1)
+            (result,) = await asyncio.gather(change, return_exceptions=True)
+    assert [each.path for each in first.seen + second.seen] == ["/v1/cluster/leave"]
+    assert result == view if is_applied else result.outcome == "unknown"
 
 
 async def test_a_consumer_with_a_generated_name_leaves_at_any_node(clients):

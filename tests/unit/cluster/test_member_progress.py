@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from shoal.cluster.member_progress import MemberProgress
 from shoal.observe.cluster_findings import is_down, of_members
+from tests.support.fakes.cluster_views import cluster_view, member_view
 
 MINUTE_MS = 60_000
 
 
 def said(progress: MemberProgress, now_ms: int) -> tuple[str, int]:
     member = {"id": "new", "role": "learner", "alive": True, "lag": 9_999, "progress": progress.view(now_ms)}
-    (finding,) = of_members({"members": [member], "met": []})
+    (finding,) = of_members(cluster_view(members=[member]))
     return finding.level, finding.data["percent"]
 
 
@@ -44,5 +45,7 @@ def test_a_member_must_gain_on_the_leader_after_its_copy() -> None:
 
 def test_only_the_switch_to_the_copy_excuses_an_unreachable_member() -> None:
     cases = [("check", 0), ("check", MINUTE_MS), ("copy", 0)]
-    members = [{"alive": False, "progress": MemberProgress(0, step).view(now_ms)} for step, now_ms in cases]
+    members = [
+        member_view(alive=False, progress=MemberProgress(0, step).view(now_ms)) for step, now_ms in cases
+    ]
     assert [*map(is_down, members)] == [False, True, True]

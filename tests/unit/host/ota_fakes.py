@@ -8,6 +8,7 @@ import pytest
 
 from shoal.firmware.device import DeviceStatus
 from shoal.firmware.release import Release
+from shoal.observe.cluster_view import ClusterMember
 from shoal_host.commands.firmware import ota
 from shoal_host.image import build
 from shoal_host.ota.bundles import BundleFile
@@ -27,12 +28,14 @@ class FakeBoard:
         return 0
 
 
-def pushed_to(monkeypatch: pytest.MonkeyPatch, status: DeviceStatus, bundle: BundleFile) -> FakeBoard:
+def pushed_to(
+    monkeypatch: pytest.MonkeyPatch, status: DeviceStatus, bundle: BundleFile, *members: ClusterMember
+) -> FakeBoard:
     """Make `shoal ota push` read any file as `bundle`, and return the board that it finds."""
     board = FakeBoard(status)
 
     async def find(_self, _cluster):
-        return board, ""
+        return board, "", members
 
     monkeypatch.setattr(SingleUpdate, "_find", find)
     monkeypatch.setattr(ota, "open_bundle", lambda _path: bundle)

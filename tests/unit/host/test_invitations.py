@@ -9,15 +9,18 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec import structs
 
 from shoal.__main__ import read_config
 from shoal.cluster.enrolment.messages import Welcome
 from shoal.errors import ConfigError, ShoalError
+from shoal.observe.cluster_view import Cluster
 from shoal_host.invitations import joiner
 from shoal_host.invitations.admission import check_invitation, next_step
 from shoal_host.invitations.board import Board, write_settings
 from shoal_host.invitations.first_member import common_settings
 from shoal_host.invitations.text import Invitation, read_invitation, write_invitation
+from tests.support.fakes.cluster_views import cluster_view
 
 INVITATION = Invitation(bytes(range(32)), bytes(range(16)), "new", ("127.0.0.1:4591",))
 LINE = write_invitation(INVITATION)
@@ -40,13 +43,13 @@ def test_arbitrary_bytes_are_no_invitation(content: bytes) -> None:
         read_invitation("shoalinvite-1-" + base64.urlsafe_b64encode(content).decode())
 
 
-def view(met_key: str = "", **states: str) -> dict[str, Any]:
+def view(met_key: str = "", **states: str) -> Cluster:
     members = [
         {"id": name, "role": state, "alive": state != "down", "lag": 0, "addresses": []}
         for name, state in ({"one": "leader"} | states).items()
     ]
-    met = [{"id": "new", "key_hash": met_key}] if met_key else []
-    return {"leader": "one", "members": members, "met": met, "quorum": {"alive": 3, "margin": 1}}
+    met = [{"id": "new", "key_hash": met_key, "addresses": [], "empty": True}] if met_key else []
+    return cluster_view(leader="one", members=members, met=met, quorum={"size": 2, "alive": 3, "margin": 1})
 
 
 @pytest.mark.parametrize(
@@ -71,8 +74,8 @@ def test_only_the_invited_key_is_added_and_the_old_member_leaves_last(
 @pytest.mark.parametrize(
     ("seen", "old", "advice"),
     [
-        (view() | {"mode": "single"}, None, "on its board"),
-        (view() | {"leader": None}, None, "shoal cluster recover"),
+        (structs.replace(view(), mode="single"), None, "on its board"),
+        (structs.replace(view(), leader=None), None, "shoal cluster recover"),
         (view(), "typo", "one of one"),
         (view(new="follower"), "new", "another name"),
         (view(new="follower", old="down"), "old", "shoal cluster remove old"),

@@ -14,6 +14,7 @@ from shoal import ANY_VERSION, NO_STREAM, NewEvent
 from shoal.errors import NotFound, Unavailable, WrongExpectedVersion
 from shoal.firmware.device import DeviceStatus
 from shoal.firmware.update import Firmware, UpdateStatus
+from shoal.model.machine.feature_levels import LevelStatus
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
 from shoal_host.commands.firmware import ota
@@ -21,6 +22,7 @@ from shoal_host.ota.plan import STREAM, Plan, Restart, claim, interrupt, read_pl
 from shoal_host.ota.single import usual_store_url
 from shoal_host.ota.survey import problem_of
 from shoal_host.terminal.exits import Failure
+from tests.support.fakes.cluster_views import cluster_view, member_view
 from tests.support.fixtures.board_files import board_paths, publish
 from tests.support.fixtures.cli import run
 
@@ -48,7 +50,7 @@ async def test_a_foreign_event_does_not_block_the_next_rollout(data) -> None:
 
 
 def test_a_member_counts_only_if_it_responds_has_caught_up_and_is_not_about_to_restart(tmp_path) -> None:
-    member, own = {"alive": True, "match_index": 7}, {"status": "", "disk_full": False}
+    member, own = member_view(match_index=7), cluster_view()
     system = publish(board_paths(tmp_path))
     idle, trying = (
         DeviceStatus(system, "3.11", None, UpdateStatus(phase, Firmware("1", 2), None, None, ()))
@@ -59,10 +61,10 @@ def test_a_member_counts_only_if_it_responds_has_caught_up_and_is_not_about_to_r
     assert problem_of(member, own, trying, 7) == "is trying a version"
     assert (
         problem_of(member, None, None, 7)
-        == problem_of(member | {"alive": False}, own, idle, 7)
+        == problem_of(member_view(alive=False), own, idle, 7)
         == "does not respond"
     )
-    assert "disk is full" in problem_of(member, own | {"disk_full": True}, idle, 7)
+    assert "disk is full" in problem_of(member, cluster_view(disk_full=True), idle, 7)
     assert "does not report" in problem_of(member, own, Unavailable("starting"), 7)
 
 
@@ -89,8 +91,8 @@ async def test_the_status_offers_only_a_version_that_can_read_the_data(
         async def query_members(self):
             return [SimpleNamespace(url="barn", view=None)]
 
-        async def get(self, *_):
-            return SimpleNamespace(body=b'{"confirmed": %d}' % confirmed)
+        async def read(self, *_):
+            return LevelStatus(confirmed, 6, [], [])
 
         async def device_status(self, _url):
             return DeviceStatus(system, "3.11", None, update)

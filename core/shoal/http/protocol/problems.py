@@ -47,6 +47,7 @@ STATUS: Final[dict[str, int]] = {
     "data-dir-locked": 500,
     "config-error": 500,
     "other-process": 500,
+    "outdated-node": 502,
     "unreachable": 502,
     "unavailable": 503,
     "no-leader": 503,

@@ -16,7 +16,7 @@ class SeriesPoint(msgspec.Struct, frozen=True, gc=False):
     is None in the same cases as `increase`, and also if the point includes a roll-up from before feature level 5.
 
     `reset` says whether the counter fell in this interval, and is assumed to have begun again at 0. It is None without
-    an `increase`, and from a node before 0.10.0.
+    an `increase`.
     """
 
     time: datetime

@@ -150,16 +150,16 @@ class Store(Protocol):
         return False
 
     async def _report_projection(self, name: str, report: ProjectionReport, history: str) -> None:
-        """Tell the node how far a projection has come in `history`. Raises InvalidRequest below feature level 9."""
+        """Tell the node how far a projection has come in `history`."""
 
     async def _starts(self, firsts: Sequence[FirstEvent], consistency: Consistency | None) -> list[Start]:
         """Tell an export where up to `MOST_STREAMS` streams begin. The answer may end after any stream."""
 
-    async def _removed(self, after: str, consistency: Consistency | None) -> RemovedPage | None:
-        """Tell an export what was removed, from "" on. None if the node is too old to say. Raises Forbidden."""
+    async def _removed(self, after: str, consistency: Consistency | None) -> RemovedPage:
+        """Tell an export what was removed, from "" on. Raises Forbidden."""
 
     async def _import(self, batch: Batch) -> Placed:
-        """Store a batch of an import. Below feature level 9, raises InvalidRequest with the pointer `feature_level`."""
+        """Store a batch of an import."""
 
     async def aggregate(
         self,

@@ -18,7 +18,7 @@ T = TypeVar("T")
 Cursor = TypeVar("Cursor")
 
 PAGE_OF_ALL: Final = 10_000
-"""The page size for reading everything. Nodes that run the first release refuse larger pages."""
+"""The page size for reading everything."""
 
 
 async def follow(

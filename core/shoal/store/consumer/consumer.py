@@ -312,8 +312,7 @@ class PullingConsumer(Consumer):
             try:
                 lost = await self.extend_leases(leases)
             except NotFound:
-                # Either the node is too old to extend leases, or the subscription was deleted. Treat the leases as
-                # lost. If the subscription was deleted, the next pull will raise.
+                # The subscription was deleted, which the next pull reports.
                 lost = set(leases)
             except ShoalError as error:
                 if not (self.is_stopped and error.retryable):

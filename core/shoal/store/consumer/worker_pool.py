@@ -83,7 +83,7 @@ class Lane:
         self.is_stuck = False
 
     def merge(self, events: Sequence[Delivered]) -> None:
-        """Add events from a node that ignores `busy_streams`. A redelivery takes the place of its earlier delivery."""
+        """Add further events of its stream. A redelivery takes the place of its earlier delivery."""
         waiting = {event.position: event for event in self.events}
         for event in events:
             # After a reset of the subscription, attempts count from 1 again, and the current event must be handled once

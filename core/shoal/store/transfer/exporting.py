@@ -143,7 +143,7 @@ class Export:
     async def _removed_names(self, known: RemovedNames) -> tuple[RemovedNames | None, bool | UnsetType]:
         """Return the types and tags of removed events besides the `known` ones, and whether any stream is deleted.
 
-        The names are None if they are too many for a file, or if the node is too old to tell. Raises Forbidden.
+        The names are None if they are too many for a file. Raises Forbidden.
         """
         known_types, known_tags = set(known.types), set(known.tags)
         found = RemovedNames([], [])
@@ -152,8 +152,6 @@ class Export:
         after: str | None = ""
         while after is not None:
             page = await self._store._removed(after, self._consistency)  # noqa: SLF001 - only for exports
-            if page is None:
-                return None, has_deleted_streams
             has_deleted_streams = has_deleted_streams or page.has_deleted_streams
             size += len(json.encode((page.types, page.tags)))
             if size > NAMES_BYTES:

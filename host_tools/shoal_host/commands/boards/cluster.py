@@ -12,16 +12,19 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import click
+import msgspec
 
+from shoal.client.calls import Request
+from shoal.client.retry import Effect
 from shoal.errors import AlreadyExists, ConfigError, InvalidRequest, NotFound, Unavailable
-from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal.model.machine.feature_levels import LATEST_LEVEL, LevelStatus
 from shoal.observe.cluster_findings import is_down
+from shoal.observe.cluster_view import Cluster
 from shoal_host.admin import lock_out
 from shoal_host.admin.cluster_client import (
-    RETRY_DELAY_S,
+    POLL_S,
     ClusterClient,
     NodeResponse,
-    View,
     reported_views,
     views,
     with_cluster,
@@ -35,7 +38,6 @@ from shoal_host.admin.diagnosis import (
     member_rows,
     on_jetstream,
     printed,
-    release_of,
     severity,
 )
 from shoal_host.arguments.options import NAME, Target, examples, target_options
@@ -102,13 +104,13 @@ def status(*, target: Target, as_json: bool) -> None:
 
 
 def _node_fields(response: NodeResponse) -> dict[str, Any]:
-    version, level = (None, None) if response.view is None else release_of(response.view)
+    view = response.view
     return {
         "url": response.url,
-        "view": response.view,
+        "view": view,
         "error": response.error and response.error.code,
-        "version": version,
-        "latest_level": level,
+        "version": view and view.version,
+        "latest_level": view and view.latest_level,
     }
 
 
@@ -123,8 +125,18 @@ def transfer_leader(node: str | None, *, target: Target, as_json: bool) -> None:
 
     Without NODE, the most up-to-date member is chosen. Writes wait for a moment, and nothing is lost.
     """
-    view = with_cluster(target, lambda client: client.transfer(node))
-    print_result(view, f"{view['leader'] or node or 'another node'} is now the leader", as_json=as_json)
+    view = with_cluster(target, lambda client: _transfer(client, node))
+    print_result(view, f"{view.leader or node or 'another node'} is now the leader", as_json=as_json)
+
+
+async def _transfer(client: ClusterClient, node: str | None) -> Cluster:
+    found = reported_views(await client.query_members())
+    old_leader = max(found, key=lambda view: (bool(view.leader), view.term)).leader if found else None
+    return await client.change(
+        "transfer-leader",
+        {"node_id": node},
+        lambda view: view.leader == node if node else view.leader != old_leader,
+    )
 
 
 @cluster.command(
@@ -163,11 +175,11 @@ def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: b
 
     Adoption keeps events, with their order and versions, and snapshots. It leaves out subscriptions, policies, deleted
     streams and all else, and says so. The cluster assigns new positions, and keeps the snapshots that it has already.
-    Each event's time is kept as its `occurred_at`. A stream that was shortened needs feature level 9.
+    Each event's time is kept as its `occurred_at`.
     If the cluster already has the first events of a stream, only the later events are appended. If the cluster has
     different events in a stream of the same name, nothing is written.
     """
-    body: dict[str, Any] = {"role": role, "address" if _ADDRESS.fullmatch(board) else "node_id": board}
+    body = {"role": role, "address" if _ADDRESS.fullmatch(board) else "node_id": board}
     if adopt is None:
         try:
             view = _change(target, "join", body, lambda view: board in _names(view))
@@ -193,29 +205,31 @@ def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: b
         f"{adopt} was moved to {adopted.moved_to}; waiting for you to start {board} with an empty data directory"
     )
     view = with_cluster(target, lambda client: _add_when_discovered(client, board, body))
-    print_result(view | {"adopted": asdict(adopted)}, f"{board} is added", as_json=as_json)
+    print_result(
+        msgspec.to_builtins(view) | {"adopted": asdict(adopted)}, f"{board} is added", as_json=as_json
+    )
     _warn_of_members_down(view)
 
 
-def _warn_of_members_down(view: View) -> None:
+def _warn_of_members_down(view: Cluster) -> None:
     """Name the members that are down, because a new name replaces none of them."""
-    for member in view["members"]:
+    for member in view.members:
         # The new member is the last one, and the leader may not have connected to it yet.
-        is_new = member is view["members"][-1] and member["role"] in {"learner", "witness"}
+        is_new = member is view.members[-1] and member.role in {"learner", "witness"}
         if is_down(member) and not is_new:
-            cost = "" if member["role"] == "learner" else ", and still counts towards the size of the quorum"
-            remedy = f"Start it or, if it is permanently lost, run `shoal cluster remove {member['id']}`"
-            note(one_line(f"warning: {member['id']} is down{cost}. {remedy}"))
+            cost = "" if member.role == "learner" else ", and still counts towards the size of the quorum"
+            remedy = f"Start it or, if it is permanently lost, run `shoal cluster remove {member.id}`"
+            note(one_line(f"warning: {member.id} is down{cost}. {remedy}"))
 
 
-async def _add_when_discovered(client: ClusterClient, board: str, body: dict[str, Any]) -> View:
+async def _add_when_discovered(client: ClusterClient, board: str, body: dict[str, str]) -> Cluster:
     """Add the node as soon as it has started. Raises NotFound if it does not start in time."""
     try:
         async with asyncio.timeout(ADOPTED_WAIT_S):
             while True:
                 with suppress(NotFound):
                     return await client.change("join", body, lambda view: board in _names(view))
-                await asyncio.sleep(RETRY_DELAY_S)
+                await asyncio.sleep(POLL_S)
     except TimeoutError:
         raise NotFound(
             f"the events were copied to the cluster, but {board} was not discovered "
@@ -307,7 +321,7 @@ def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
             "`shoal restore FILE --nats`"
         )
     _require_latest_log(view, views(responses))
-    wanted = f"{view['node_id']}@{view['cluster_id']}"
+    wanted = f"{view.node_id}@{view.cluster_id}"
     if confirm is None and as_json:
         raise InvalidRequest(_unconfirmed(wanted), pointer="--confirm")
     if confirm is None:
@@ -320,9 +334,11 @@ def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
             f"the confirmation does not match: type {wanted}. Nothing was changed", pointer="--confirm"
         )
     body = {"node_id": node_id, "cluster_id": cluster_id}
-    done = with_cluster(target, lambda client: client.post(client.urls[0], "recover", body))
+    done = with_cluster(
+        target, lambda client: client.post(client.urls[0], "/v1/cluster/recover", body, Cluster)
+    )
     text = (
-        f"{node_id} continues alone from log entry {view['last_index']}; move the data directories of the other nodes "
+        f"{node_id} continues alone from log entry {view.last_index}; move the data directories of the other nodes "
         "aside, then add them. The tokens of their agents and programs end with their membership"
     )
     print_result(done, text, as_json=as_json)
@@ -343,40 +359,47 @@ def confirm(*, yes: bool, target: Target, as_json: bool) -> None:
     Confirm only when the new release works well on every node. The command lists what will change. It works the same
     way for a single node and for a cluster.
     """
-    level = with_cluster(target, lambda client: client.feature_level())
-    if level["latest"] < LATEST_LEVEL:
+    level = with_cluster(
+        target, lambda client: client.fetch(Request("GET", "/v1/cluster/level"), LevelStatus)
+    )
+    if level.latest < LATEST_LEVEL:
         _require_no_later_release(level, target)
-    if level["confirmed"] == level["latest"]:
+    if level.confirmed == level.latest:
         print_result(
             level,
-            f"nothing to confirm: the data is at feature level {level['latest']}, the latest",
+            f"nothing to confirm: the data is at feature level {level.latest}, the latest",
             as_json=as_json,
         )
         return
-    if level["waits_for"]:
-        raise Unavailable(f"not yet: {'; '.join(level['waits_for'])}. Update every node, then confirm")
+    if level.waits_for:
+        raise Unavailable(f"not yet: {'; '.join(level.waits_for)}. Update every node, then confirm")
     for line in _describe_level_change(level):
         note(one_line(line))
     if not yes and not ask_yes_no("Confirm?"):
         raise InvalidRequest("nothing was changed; in a script, pass --yes", pointer="--yes")
-    done = with_cluster(target, lambda client: client.confirm(level["latest"]))
-    print_result(done, f"the data is at feature level {done['confirmed']} now", as_json=as_json)
+    done = with_cluster(target, lambda client: _confirm_level(client, level.latest))
+    print_result(done, f"the data is at feature level {done.confirmed} now", as_json=as_json)
 
 
-def _require_no_later_release(level: dict[str, Any], target: Target) -> None:
+async def _confirm_level(client: ClusterClient, level: int) -> LevelStatus:
+    body = msgspec.json.encode({"level": level})
+    return await client.fetch(
+        Request("POST", "/v1/cluster/confirm", Effect.IDEMPOTENT, body=body), LevelStatus
+    )
+
+
+def _require_no_later_release(level: LevelStatus, target: Target) -> None:
     """Raise Unavailable if the leader's `level` would make an unfinished update look complete.
 
     The leader runs an earlier release than this command, and so takes its own level for the latest. That level may be
     confirmed only if it is not in force yet and no member is known to support a later one.
     """
     found = reported_views(with_cluster(target, lambda client: client.query_members()))
-    if level["confirmed"] == level["latest"] or any(
-        v.get("latest_level", 0) > level["latest"] for v in found
-    ):
-        leader = next((view["leader"] for view in found if view["leader"]), "the leader")
+    if level.confirmed == level.latest or any(v.latest_level > level.latest for v in found):
+        leader = next((view.leader for view in found if view.leader), "the leader")
         raise Unavailable(
-            f"not yet: {leader} runs a release that supports levels up to {level['latest']}, and the data is at level "
-            f"{level['confirmed']} of {LATEST_LEVEL}. Update every node, then confirm"
+            f"not yet: {leader} runs a release that supports levels up to {level.latest}, and the data is at level "
+            f"{level.confirmed} of {LATEST_LEVEL}. Update every node, then confirm"
         )
     note(
         f"The leader runs an earlier release than this command. For level {LATEST_LEVEL}, update every node and "
@@ -384,11 +407,11 @@ def _require_no_later_release(level: dict[str, Any], target: Target) -> None:
     )
 
 
-def _describe_level_change(level: dict[str, Any]) -> list[str]:
-    before, after = level["confirmed"], level["latest"]
+def _describe_level_change(level: LevelStatus) -> list[str]:
+    before, after = level.confirmed, level.latest
     return [
         f"The data is at feature level {before}; level {after} changes this:",
-        *(f"- {change}" for change in level["changes"]),
+        *(f"- {change}" for change in level.changes),
         f"Releases that know only level {before} can then no longer open the data.",
         "To go back to such a release, you would have to restore an earlier backup.",
     ]
@@ -408,57 +431,57 @@ def _unconfirmed(wanted: str) -> str:
     return f"nothing was changed: no confirmation was typed; in a script, pass --confirm {wanted}"
 
 
-def _require_latest_log(view: View, found: list[View]) -> None:
+def _require_latest_log(view: Cluster, found: list[Cluster]) -> None:
     """Raise InvalidRequest if another responding node has a more recent log."""
-    own = (view["last_term"], view["last_index"])
+    own = (view.last_term, view.last_index)
     further = [
-        other["node_id"]
+        other.node_id
         for other in found
-        if other["cluster_id"] == view["cluster_id"] and (other["last_term"], other["last_index"]) > own
+        if other.cluster_id == view.cluster_id and (other.last_term, other.last_index) > own
     ]
     if further:
         raise InvalidRequest(
-            f"STOP: {', '.join(further)} has newer entries than {view['node_id']}, which would be lost. "
+            f"STOP: {', '.join(further)} has newer entries than {view.node_id}, which would be lost. "
             "Nothing was changed. Recover the node with the newer entries or, if you cannot, turn it off first",
             pointer="--url",
         )
 
 
-def _warning(view: View) -> list[str]:
-    others = [m["id"] for m in view["members"] if m["id"] != view["node_id"]]
+def _warning(view: Cluster) -> list[str]:
+    others = [m.id for m in view.members if m.id != view.node_id]
     return [
-        f"{view['node_id']} of {view['cluster_id']} has entry {view['last_index']} of term {view['last_term']}.",
+        f"{view.node_id} of {view.cluster_id} has entry {view.last_index} of term {view.last_term}.",
         "This node will continue as a cluster of one.",
         "Acknowledged events that only the other nodes had are lost, and their positions are assigned again.",
         f"These nodes must never run again with their data: {', '.join(others) or 'none'}.",
     ]
 
 
-def _summary(view: View, margin: int) -> str:
-    quorum = view["quorum"]
-    if not view["members"]:
-        return f"cluster {view['cluster_id']} has not formed on this node"
+def _summary(view: Cluster, margin: int) -> str:
+    quorum = view.quorum
+    if not view.members:
+        return f"cluster {view.cluster_id} has not formed on this node"
     may = "nothing can be written" if margin < 0 else f"{margin} may fail" if margin else "none may fail"
     return (
-        f"cluster {view['cluster_id']}, leader {view['leader'] or 'none'}, term {view['term']}; "
-        f"quorum: {quorum['size']} needed, {quorum['alive']} alive, {may}{_of_nats(view)}"
+        f"cluster {view.cluster_id}, leader {view.leader or 'none'}, term {view.term}; "
+        f"quorum: {quorum.size} needed, {quorum.alive} alive, {may}{_of_nats(view)}"
     )
 
 
-def _of_nats(view: View) -> str:
-    if not (nats := view.get("nats")):
+def _of_nats(view: Cluster) -> str:
+    if not (nats := view.nats):
         return ""
-    margin = nats["margin"]
+    margin = nats.margin
     may = "too few respond" if margin < 0 else f"{margin or 'none'} may fail"
-    return f"; NATS servers: {nats['servers']}, {may}"
+    return f"; NATS servers: {nats.servers}, {may}"
 
 
-def _names(view: View, *, voting: bool = False) -> set[str]:
+def _names(view: Cluster, *, voting: bool = False) -> set[str]:
     """Return the node ids and peer addresses of all members. With `voting`, leave out the learners."""
-    members = [member for member in view["members"] if not voting or member["role"] != "learner"]
-    return {name for member in members for name in (member["id"], *member["addresses"])}
+    members = [member for member in view.members if not voting or member.role != "learner"]
+    return {name for member in members for name in (member.id, *member.addresses)}
 
 
-def _change(target: Target, what: str, body: dict[str, Any], done: Callable[[View], bool]) -> View:
+def _change(target: Target, what: str, body: dict[str, str], done: Callable[[Cluster], bool]) -> Cluster:
     """Ask the leader for the change `what`. If the outcome is unknown, `done` tells from a view whether it happened."""
     return with_cluster(target, lambda client: client.change(what, body, done))

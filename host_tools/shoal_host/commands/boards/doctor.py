@@ -16,13 +16,15 @@ import msgspec
 from shoal.base import timeouts
 from shoal.base.findings import Finding
 from shoal.base.transports import abort
-from shoal.errors import ConfigError, NotFound, ShoalError
+from shoal.errors import ConfigError, NotFound, OutdatedNode, ShoalError
+from shoal.http.board_health import Health
+from shoal.model.time.views import ClusterTime
 from shoal.observe import cluster_findings
-from shoal.observe.released_texts import IN_PROBLEMS, in_health, of_text
+from shoal.observe.cluster_view import Cluster
+from shoal.observe.released_texts import IN_PROBLEMS, of_text
 from shoal_host.admin.cluster_client import (
     ClusterClient,
     NodeResponse,
-    View,
     decode_response,
     open_cluster,
     reported_views,
@@ -91,11 +93,12 @@ async def _run_checks(config: str | None, target: Target) -> list[Check]:
         responses = await client.query_members(of_any_cluster=True)
         # The responses of the given URLs come first, followed by those of the members that they have named.
         for given in responses[: len(client.urls)]:
-            # A node that has just timed out is not asked again, which would only repeat the wait.
-            is_silent = timeouts.is_late(given.error)
-            rows += (
-                [_unreached(given.url, given.error)] if is_silent else await _check_node(client, given.url)
-            )
+            if isinstance(given.error, OutdatedNode):
+                rows.append(Check(f"release of {given.url}", "FAILS", str(given.error)))
+            elif timeouts.is_late(given.error):  # asking again would only repeat the wait
+                rows.append(_unreached(given.url, given.error))
+            else:
+                rows += await _check_node(client, given.url)
         for other in responses:
             if other.url not in client.urls and other.view is not None:
                 rows += await _check_member(client, other.url)
@@ -208,16 +211,15 @@ async def _check_node(client: ClusterClient, url: str) -> list[Check]:
     except ShoalError as error:
         return [*rows, Check("token", "FAILS", str(error), advice(error) or "see the log of that node")]
     try:
-        # A response without the field "disk" does not come from a node.
-        health = decode_response(reply.body, "disk", url)
+        health = decode_response(reply.body, Health, url)
     except ShoalError as error:
         return [Check(f"address {url}", "FAILS", str(error), "check the host and the port")]
     rows.append(Check("token", "ok", "it is accepted"))
     rows.append(_disk(health))
-    if health.get("conflict"):
-        rows.append(_row("identity", of_text("identity-conflict", "critical", health["conflict"])))
+    if health.conflict:
+        rows.append(_row("identity", of_text("identity-conflict", "critical", health.conflict)))
     # The step "disk" has already reported low space.
-    rows += _rows("health", (each for each in in_health(health) if each.kind != "disk-low"))
+    rows += _rows("health", (each for each in health.findings if each.kind != "disk-low"))
     rows += await check_clock(client, url, reply.headers.get("Date", ""), sent_s)
     try:
         await client.get(url, "/readyz")
@@ -238,7 +240,7 @@ async def _check_member(client: ClusterClient, url: str) -> list[Check]:
     """Report the health problems of another cluster member, for example a leader whose archive is full."""
     step = f"health of {url}"
     try:
-        return _rows(step, in_health(msgspec.json.decode((await client.get(url, "/v1/health")).body)))
+        return _rows(step, (await client.read(url, "/v1/health", Health)).findings)
     except ShoalError as error:
         return [Check(step, "warning", str(error), advice(error) or "see the log of that node")]
 
@@ -263,8 +265,6 @@ def _row(step: str, finding: Finding) -> Check:
 
 def acceleration(info: dict[str, Any]) -> Check:
     """Report which modules of `shoal.accel` a node runs as native code. The pure Python fallbacks are only slower."""
-    if "acceleration" not in info:
-        return Check("acceleration", "ok", "the node's release does not report which modules are native")
     modules: dict[str, list[str]] = {}
     for module, implementation in info["acceleration"].items():
         modules.setdefault(implementation, []).append(module)
@@ -278,12 +278,12 @@ def acceleration(info: dict[str, Any]) -> Check:
     return Check("acceleration", "ok", seen, remedy if "python" in modules else "")
 
 
-def _disk(health: dict[str, Any]) -> Check:
-    disk = health["disk"]
-    seen = f"{disk['available_bytes'] / 2**20:,.0f} MiB of {disk['total_bytes'] / 2**20:,.0f} are free"
-    if (days := health.get("days_until_full")) is not None:
+def _disk(health: Health) -> Check:
+    disk = health.disk
+    seen = f"{disk.available_bytes / 2**20:,.0f} MiB of {disk.total_bytes / 2**20:,.0f} are free"
+    if (days := health.days_until_full) is not None:
         seen += f", enough for about {int(days):,} days" if days >= 2 else ", enough for less than two days"
-    if disk["level"] == "ok":
+    if disk.level == "ok":
         return Check("disk", "ok", seen)
     return Check("disk", "warning", seen, "free some space: a full disk refuses appends; reads still work")
 
@@ -295,8 +295,8 @@ async def check_clock(client: ClusterClient, url: str, date: str, here_s: float)
     """
     apart_ms = 0
     try:
-        view = await client.time(url)
-        there, apart_ms, here_s = datetime.fromisoformat(view["time"]), view["apart_ms"], time.time()
+        view = await client.read(url, "/v1/cluster/time", ClusterTime)
+        there, apart_ms, here_s = datetime.fromisoformat(view.time), view.apart_ms, time.time()
     except ShoalError:
         try:
             there = parsedate_to_datetime(date)
@@ -323,7 +323,7 @@ async def check_clock(client: ClusterClient, url: str, date: str, here_s: float)
 # -- connections between nodes --------------------------------------------------------------------
 
 
-async def _discovery(settings: Config, found: Sequence[View]) -> list[Check]:
+async def _discovery(settings: Config, found: Sequence[Cluster]) -> list[Check]:
     """Check whether the node's configured discovery methods find any peers."""
     from shoal.cluster.discovery.discovery import read_secret
     from shoal_host.commands.boards.discover import listen
@@ -350,13 +350,10 @@ async def _discovery(settings: Config, found: Sequence[View]) -> list[Check]:
     return [Check("discovery", "FAILS", what, remedy)]
 
 
-async def _peer_ports(identity: TlsIdentity, found: Sequence[View], seeds: Sequence[str]) -> list[Check]:
+async def _peer_ports(identity: TlsIdentity, found: Sequence[Cluster], seeds: Sequence[str]) -> list[Check]:
     """Check that a TLS connection with this node's keys succeeds to the peer port of each member and seed."""
     ports = {
-        (member["id"], address)
-        for view in found
-        for member in view["members"]
-        for address in member["addresses"]
+        (member.id, address) for view in found for member in view.members for address in member.addresses
     }
     # A seed's node id is not known, so "" stands for it.
     ports |= {("", seed) for seed in seeds if seed not in {address for _, address in ports}}

@@ -36,8 +36,8 @@ from shoal_host.terminal.signals import run_until_signalled
 
 _SUFFIXES: Final = (*SUFFIXES, ".csv", ".parquet")
 _WITHOUT_NAMES: Final = (
-    "the export leaves out the types and tags of any removed events, because the node's release is older or they are "
-    "too many: `shoal backup` keeps them"
+    "the export leaves out the types and tags of any removed events, because they are too many: "
+    "`shoal backup` keeps them"
 )
 
 

@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
-import msgspec
 
 from shoal.base.portable.machine import require_posix
 from shoal.errors import DiskFull
@@ -44,12 +43,6 @@ SET_AGAIN: Final = (
     "the secrets of alarms, default targets, inputs and outputs: set each one that has a login or a webhook again",
     "the keys of microcontrollers: run `shoal mp provision --all`",
 )
-_ON_AN_EARLIER_CARD: Final = (
-    *SET_AGAIN,
-    "on a new card, the USB disk for backups: approve it with `shoal device disk`",
-    "on a new card, your program: run `shoal app push`",
-)
-"""What to set again if the card runs an earlier release, whose result has no `set_again`."""
 
 
 @click.command(
@@ -290,9 +283,8 @@ def _report(data_dir: Path | None, node_id: str | None, cluster_id: str | None, 
 
 
 def _report_in_place(restored: Restored, *, on_card: bool, as_json: bool) -> None:
-    set_again = _ON_AN_EARLIER_CARD if restored.set_again is None else tuple(restored.set_again)
     if as_json:
-        print_json({**msgspec.to_builtins(restored), "set_again": set_again})
+        print_json(restored)
         return
     click.echo(one_line(f"node {restored.node_id} is restored"))
     how = ", with `shoal device salvage --delete-damaged`" if on_card else ""
@@ -305,7 +297,7 @@ def _report_in_place(restored: Restored, *, on_card: bool, as_json: bool) -> Non
         note("these tokens are left out:")
     for each in restored.left_out:
         note("  - " + one_line(f"{each.id} {each.role} {each.name}: {each.reason}"))
-    _note_next_steps(set_again)
+    _note_next_steps(tuple(restored.set_again))
 
 
 def _note_next_steps(set_again: tuple[str, ...]) -> None:

@@ -127,7 +127,7 @@ class ImportCheck:
     async def of_limits(self) -> list[str]:
         """Warn if the import would store a row behind newer ones, which a limit then removes first."""
         policies = []
-        with suppress(Forbidden, NotFound):  # the token or the node's release shows no policies
+        with suppress(Forbidden, NotFound):  # the token shows no policies, or the store is missing
             policies = await self._store.retention.list() if self._late.rows() else []
         limits = [each for each in policies if _limits_size(each) and governs(each, self._stream_id)]
         for row in self._late.rows() if limits else ():

@@ -80,7 +80,7 @@ def push(*, directory: Path, watch_s: int, target: Target, as_json: bool) -> Non
 
 
 async def _upload(client: DeviceClient, directory: Path) -> str:
-    python = (await client.status()).python
+    python = (await client.require_release()).python
     place = await asyncio.to_thread(scratch_directory)
     with TemporaryDirectory(dir=place) as scratch, ProgressBar("uploading", in_bytes=True) as work:
         try:
@@ -108,7 +108,7 @@ def _print_status(found: DeviceStatus, *, as_json: bool) -> None:
 @target_options
 def status(*, target: Target, as_json: bool) -> None:
     """Show whether the program is running."""
-    _print_status(with_device(target, DeviceClient.status), as_json=as_json)
+    _print_status(with_device(target, DeviceClient.require_release), as_json=as_json)
 
 
 @app.command(epilog="\b\nExamples:\n  shoal app logs --follow --url https://barn.local:4589\n")
@@ -116,6 +116,7 @@ def status(*, target: Target, as_json: bool) -> None:
 @target_options
 def logs(*, follow: bool, target: Target, as_json: bool) -> None:
     """Show the recent output of the program."""
+    with_device(target, DeviceClient.require_release)
     with_device(target, lambda client: print_log(client, "app", follow=follow, as_json=as_json))
 
 
@@ -124,5 +125,6 @@ def logs(*, follow: bool, target: Target, as_json: bool) -> None:
 @target_options
 def remove(*, home: bool, target: Target, as_json: bool) -> None:
     """Stop and remove the board's user program. Its events are kept."""
+    with_device(target, DeviceClient.require_release)
     with_device(target, lambda client: client.change("DELETE", "/app", home=str(home).lower()))
     print_result({"removed": True}, "The board has no program now.", as_json=as_json)

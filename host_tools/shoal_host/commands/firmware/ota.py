@@ -15,10 +15,12 @@ from msgspec import structs
 
 from shoal.base import timeouts
 from shoal.client.members import is_node_url
+from shoal.client.releases import any_release
 from shoal.errors import NotFound, ShoalError
 from shoal.firmware.device import DeviceStatus
 from shoal.firmware.update import UpdateStatus
-from shoal_host.admin.cluster_client import ClusterClient, decode_response, with_cluster
+from shoal.model.machine.feature_levels import LevelStatus
+from shoal_host.admin.cluster_client import ClusterClient, with_cluster
 from shoal_host.admin.device_client import DeviceClient, with_device
 from shoal_host.arguments.options import NAME, Target, target_options, with_store
 from shoal_host.ota.board import update_of
@@ -54,6 +56,9 @@ _BUNDLE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 _force: Final = click.option(
     "--force", is_flag=True, help="Install a bundle that has failed on a board before."
 )
+_yes: Final = click.option(
+    "--yes", is_flag=True, help="Update a board of shoal 0.9 or earlier, although it then cannot fall back."
+)
 _allow_outage: Final = click.option(
     "--allow-outage", is_flag=True, help="Restart a board even if its cluster cannot store events meanwhile."
 )
@@ -79,11 +84,13 @@ def ota() -> None:
 
     The boards have to run shoal's firmware image, and the token needs the role admin.
     """
+    click.get_current_context().with_resource(any_release())
 
 
 @ota.command(epilog="\b\nExamples:\n  shoal ota push build/rpi4.raucb --url https://barn.local:4589\n")
 @click.argument("bundle", type=_BUNDLE)
 @_force
+@_yes
 @click.option(
     "--no-reboot",
     is_flag=True,
@@ -96,7 +103,14 @@ def ota() -> None:
 @_store_url
 @target_options
 def push(
-    *, bundle: Path, force: bool, no_reboot: bool, disable: tuple[str, ...], as_json: bool, **options: Any
+    *,
+    bundle: Path,
+    force: bool,
+    yes: bool,
+    no_reboot: bool,
+    disable: tuple[str, ...],
+    as_json: bool,
+    **options: Any,
 ) -> None:
     """Update one board, and wait for the outcome.
 
@@ -112,7 +126,7 @@ def push(
     accepted = _ask_about_overlays([file], lambda: [with_device(update.target, DeviceClient.status)])
     started_s = time.monotonic()
     found, sent_bytes = asyncio.run(
-        update.push(file, force=force, reboot=not no_reboot, disable=disable, accepted=accepted)
+        update.push(file, force=force, reboot=not no_reboot, yes=yes, disable=disable, accepted=accepted)
     )
     seconds = round(time.monotonic() - started_s, 1)
     _show_board(found, as_json=as_json, sent_bytes=sent_bytes, seconds=seconds)
@@ -215,8 +229,8 @@ async def _usable_status(cluster: ClusterClient, url: str) -> DeviceStatus | Sho
     found = await device_status(cluster, url)
     if isinstance(found, DeviceStatus) and found.update and (previous := found.update.previous):
         with suppress(ShoalError):  # a board whose store does not respond allows the rollback too
-            level = await cluster.get(url, "/v1/cluster/level", timeouts.SHORT)
-            if previous.feature_level < decode_response(level.body, "confirmed")["confirmed"]:
+            level = await cluster.read(url, "/v1/cluster/level", LevelStatus, timeouts.SHORT)
+            if previous.feature_level < level.confirmed:
                 return structs.replace(found, update=structs.replace(found.update, previous=None))
     return found
 
@@ -238,7 +252,9 @@ def _rollout_options(command: Callable[..., Any]) -> Callable[..., Any]:
         metavar="SECONDS",
         help="How long each updated board must keep running before the next board is updated.",
     )
-    return bundles(back_to(watch(_force(_allow_outage(_ignore_app(_disable(target_options(command))))))))
+    return bundles(
+        back_to(watch(_force(_yes(_allow_outage(_ignore_app(_disable(target_options(command))))))))
+    )
 
 
 @ota.command(
@@ -268,6 +284,7 @@ def _roll_out(
     bundles: tuple[Path, ...],
     back_to: str | None,
     force: bool,
+    yes: bool,
     ignore_app: bool,
     disable: tuple[str, ...],
     as_json: bool,
@@ -279,7 +296,9 @@ def _roll_out(
 
     files = [open_bundle(each) for each in bundles]
     accepted = _ask_about_overlays(files, boards)
-    goal = Goal(files, back_to, force=force, ignore_app=ignore_app, disable=disable, accepted=accepted)
+    goal = Goal(
+        files, back_to, force=force, ignore_app=ignore_app, yes=yes, disable=disable, accepted=accepted
+    )
     _show_plan(asyncio.run(roll_out(goal=goal, **options)), as_json=as_json)
 
 

@@ -1,6 +1,6 @@
 """`shoal status`: the state of a node, its cluster and a store on one screen."""
 
-# A `Survey` holds what the nodes have answered. `asked` is the first responding node's `View` of the cluster. `parts`
+# A `Survey` holds what the nodes have answered. `asked` is the first responding node's view of the cluster. `parts`
 # maps each question about the store to its answer, or to the error that came instead.
 
 from __future__ import annotations
@@ -13,9 +13,11 @@ import sys
 from typing import Any, Final
 
 import click
+import msgspec
 
 from shoal.errors import ShoalError, Unavailable
-from shoal_host.admin.cluster_client import ClusterClient, View, reported_views, with_cluster
+from shoal.observe.cluster_view import Cluster
+from shoal_host.admin.cluster_client import ClusterClient, reported_views, with_cluster
 from shoal_host.admin.diagnosis import (
     accepts_writes,
     best_view,
@@ -23,7 +25,6 @@ from shoal_host.admin.diagnosis import (
     margin_of,
     on_jetstream,
     printed,
-    release_of,
 )
 from shoal_host.arguments.options import Target, examples, target_options
 from shoal_host.commands.start.status_problems import find_problems, find_unchecked, listed
@@ -84,13 +85,13 @@ def report_of(survey: Survey) -> dict[str, Any]:
     view = best_view(found)
     findings = find_problems(survey)
     problems = [printed(each) | {"kind": each.kind} for each in findings if each.level != "info"]
-    name = survey.asked["node_id"]
+    name = survey.asked.node_id
     counts = survey.parts["counts"]
     alarms = listed(survey, "alarms")
-    role = next((each["role"] for each in view["members"] if each["id"] == name), survey.asked["role"])
+    role = next((each.role for each in view.members if each.id == name), survey.asked.role)
     return {
         "ok": not problems,
-        "node": {"id": name, "url": survey.url, "version": release_of(survey.asked)[0], "role": role},
+        "node": {"id": name, "url": survey.url, "version": survey.asked.version, "role": role},
         "cluster": _cluster(view, margin_of(view, found)),
         "disk": _disk(survey),
         "backup": _backup(survey),
@@ -104,29 +105,29 @@ def report_of(survey: Survey) -> dict[str, Any]:
     }
 
 
-def _cluster(view: View, margin: int) -> dict[str, Any]:
-    up = sum(member["alive"] for member in view["members"])
-    is_writable = view["leader"] is not None and margin >= 0
+def _cluster(view: Cluster, margin: int) -> dict[str, Any]:
+    up = sum(member.alive for member in view.members)
+    is_writable = view.leader is not None and margin >= 0
     return {
-        "id": view["cluster_id"],
-        "nodes": len(view["members"]),
+        "id": view.cluster_id,
+        "nodes": len(view.members),
         "up": up,
-        "leader": view["leader"] if is_writable else None,
+        "leader": view.leader if is_writable else None,
         "may_fail": margin if is_writable else None,
         "jetstream": on_jetstream(view),
-        "nats": view.get("nats"),
+        "nats": msgspec.to_builtins(view.nats),
     }
 
 
 def _disk(survey: Survey) -> dict[str, Any] | None:
     """Describe the disk that fills up first. Without a forecast, it is the one with the least free space."""
-    full = {view["node_id"] for view in reported_views(survey.responses) if view["disk_full"]}
+    full = {view.node_id for view in reported_views(survey.responses) if view.disk_full}
     disks = [
         {
             "node": name,
-            "total_bytes": health["disk"]["total_bytes"],
-            "available_bytes": health["disk"]["available_bytes"],
-            "days_until_full": health.get("days_until_full"),
+            "total_bytes": health.disk.total_bytes,
+            "available_bytes": health.disk.available_bytes,
+            "days_until_full": health.days_until_full,
             "full": name in full,
         }
         for name, health in survey.health.items()
@@ -142,11 +143,7 @@ def _disk(survey: Survey) -> dict[str, Any] | None:
 
 def _backup(survey: Survey) -> dict[str, str | None] | None:
     """Return the latest backup of any member, or None if none can tell."""
-    times = [
-        each["last_backup_at"]
-        for each in survey.health.values()
-        if not isinstance(each, ShoalError) and "last_backup_at" in each
-    ]
+    times = [each.last_backup_at for each in survey.health.values() if not isinstance(each, ShoalError)]
     return {"last_backup_at": max(filter(None, times), default=None)} if times else None
 
 

@@ -158,6 +158,21 @@ async def test_rollback_to_a_version_that_cannot_read_the_data_is_refused(board:
     assert not board.paths.reboot_request.exists()
 
 
+@pytest.mark.parametrize(("previous_level", "falls_back"), [(9, True), (8, False)])
+async def test_the_raise_to_level_9_ends_a_trial_only_if_the_previous_version_cannot_read_it(
+    board: Member, previous_level: int, falls_back: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(BUNDLES, "new", SignedBundle(RELEASE.compatible, "2", 10))
+    board.system = replace(board.system, release=replace(RELEASE, feature_level=previous_level))
+    board.level = 8
+    await board.boot("A")
+    await board.try_new()
+    board.level, board.append_error = 9, StorageError("the new version is broken")
+    assert await board.at(0) == ("trying" if falls_back else "idle")
+    await board.at(GIVE_UP_S)
+    assert board.paths.reboot_request.exists() == falls_back
+
+
 async def test_the_level_is_checked_again_at_the_restart(board: Member) -> None:
     board.level = 1
     await board.updater.install(board.system, Path("old"), InstallBundle("old", reboot=False))

@@ -9,7 +9,6 @@ import pytest
 from click import testing
 
 from shoal import ANY_VERSION, NewEvent
-from shoal.errors import NotFound
 from shoal.types import RetentionPlan
 from tests.support.fixtures.cli import Shell
 
@@ -111,12 +110,6 @@ def test_a_script_sets_a_policy_that_removes_events() -> None:
     shoal = Shell()
     fill(shoal, 20)
     assert shoal("retention", "set", "a*", "--max-count", "1").stdout.startswith("removes 19 events")
-
-
-@pytest.mark.usefixtures("_terminal")
-def test_a_node_that_cannot_count_gets_the_question_anyway(shoal: Shell) -> None:
-    shoal.store.retention.preview = AsyncMock(side_effect=NotFound("nothing is at /preview"))
-    assert "cannot count" in shoal("retention", "set", "a", "--max-count", "1", stdin="n\n", code=1).stderr
 
 
 @pytest.mark.usefixtures("_terminal")

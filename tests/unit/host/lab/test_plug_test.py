@@ -16,6 +16,7 @@ from shoal_host.plug_test.ledger import Stored
 from shoal_host.plug_test.nodes import Page, Process, choose_nodes
 from shoal_host.plug_test.report import describe
 from shoal_host.terminal.exits import Failure
+from tests.support.fakes.cluster_views import cluster_view
 from tests.support.fixtures.cli import run
 from tests.support.simulation.sim_loop import SimLoop
 
@@ -153,15 +154,7 @@ def test_a_long_run_appends_more_slowly(boards, monkeypatch) -> None:
 
 def response(url: str, name: str, cluster: str = "barn") -> NodeResponse:
     members = [{"id": "a", "role": "leader"}, {"id": "b", "role": "voter"}, {"id": "w", "role": "witness"}]
-    view = {
-        "node_id": name,
-        "cluster_id": cluster,
-        "role": "",
-        "term": 1,
-        "last_index": 1,
-        "members": members,
-    }
-    return NodeResponse(url, view)
+    return NodeResponse(url, cluster_view(node_id=name, cluster_id=cluster, members=members))
 
 
 def test_every_member_that_stores_events_is_tested_once() -> None:

@@ -22,6 +22,7 @@ import gzip
 import re
 import ssl
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from http import HTTPStatus
 from typing import Final
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
@@ -30,8 +31,9 @@ import aiohttp
 import msgspec
 
 from shoal.client.http_messages import HISTORY
+from shoal.client.node_selection import NodeView
 from shoal.client.problems import error_of
-from shoal.errors import Forbidden, InvalidRequest, NotFound, OtherHistory, Unauthorized
+from shoal.errors import Forbidden, InvalidRequest, OtherHistory, OutdatedNode, Unauthorized
 from shoal.features.connectors.definitions import server_of
 from shoal.features.connectors.outputs.http_session import HttpSession
 from shoal.features.connectors.outputs.ledger import Ledger
@@ -71,10 +73,12 @@ class OtherShoal:
         if not re.fullmatch(r"[!-~]*", token):
             raise ValueError("the token must be the text that `shoal tokens create` printed")
         host = f"[{server.host}]" if ":" in server.host else server.host
-        self._url = f"http{'s' * server.tls}://{host}:{server.port}/v1/stores/{quote(store)}/copies"
-        self._headers = {"Content-Type": JSON, "Content-Encoding": "gzip", "Accept-Encoding": "identity"}
+        self._node_url = f"http{'s' * server.tls}://{host}:{server.port}"
+        self._url = f"{self._node_url}/v1/stores/{quote(store)}/copies"
+        self._headers = {"Content-Type": JSON, "Content-Encoding": "gzip"}
+        self._access = {"Accept-Encoding": "identity"}
         if token:
-            self._headers["Authorization"] = f"Bearer {token}"
+            self._access["Authorization"] = f"Bearer {token}"
         self._origin = origin
         self._denied: dict[str, str] = {}
         """Maps the streams that the token may not write to the target's reason."""
@@ -89,6 +93,7 @@ class OtherShoal:
         """Send an empty batch, and return the target store's history id, which changes when a backup is restored."""
         tls = await asyncio.to_thread(self._tls) if self._url.startswith("https:") else None
         self._session = HttpSession(tls, RESPONSE_BYTES, decompress=False)
+        await self._require_release()
         _, history, self.first_receipts = await self._post([], {RECEIPTS: ",".join(self._origin.receipt_ids)})
         if history == self._origin.history:
             raise WrongSetup("the target is the output's own store: name another node or store")
@@ -96,6 +101,14 @@ class OtherShoal:
         # the store then refuses the batches.
         self._headers[HISTORY] = history
         return history
+
+    async def _require_release(self) -> None:
+        _, raw = await self._request("GET", f"{self._node_url}/v1/cluster", {})
+        try:
+            with suppress(ValueError):  # The first batch meets the same refusal or server, and explains it.
+                msgspec.json.decode(raw, type=NodeView).require_release(self._node_url)
+        except OutdatedNode as error:
+            raise WrongSetup(error.detail) from None
 
     def _tls(self) -> ssl.SSLContext:
         try:
@@ -147,23 +160,8 @@ class OtherShoal:
         self, events: Sequence[Event], headers: dict[str, str]
     ) -> tuple[dict[int, str], str, dict[str, Progress]]:
         """Post a batch. Return the reason for each refused event by index, the target's history, and its receipts."""
-        if self._session is None:
-            raise RuntimeError("the target is not connected")
         body = await asyncio.to_thread(lambda: gzip.compress(encode_copies(events), compresslevel=3))
-        try:
-            response, raw = await self._session.request("POST", self._url, self._headers | headers, body)
-        except aiohttp.ClientConnectorCertificateError as error:
-            reason = str(getattr(error.certificate_error, "verify_message", "")).rstrip(".")
-            raise WrongSetup(
-                f"the target's certificate is not trusted ({reason}): check the host name and the board's date, or add "
-                "?ca=FILE to the URL for a private authority"
-            ) from None
-        except aiohttp.ClientConnectorError as error:
-            raise error.os_error from None
-        except aiohttp.ClientResponseError:
-            raise WrongSetup(_NOT_SHOAL) from None
-        except aiohttp.ClientError:
-            raise Outage("the target closed the connection: if that persists, check the scheme") from None
+        response, raw = await self._request("POST", self._url, self._headers | headers, body)
         if response.status != HTTPStatus.OK:
             failure = _failure(
                 response.status, raw, from_shoal=response.content_type.endswith("problem+json")
@@ -179,6 +177,26 @@ class OtherShoal:
             return msgspec.json.decode(raw, type=Received).refused, response.headers[HISTORY], receipts
         except (ValueError, KeyError):
             raise WrongSetup(_NOT_SHOAL) from None
+
+    async def _request(
+        self, method: str, url: str, headers: dict[str, str], body: bytes | None = None
+    ) -> tuple[aiohttp.ClientResponse, bytes]:
+        if self._session is None:
+            raise RuntimeError("the target is not connected")
+        try:
+            return await self._session.request(method, url, self._access | headers, body)
+        except aiohttp.ClientConnectorCertificateError as error:
+            reason = str(getattr(error.certificate_error, "verify_message", "")).rstrip(".")
+            raise WrongSetup(
+                f"the target's certificate is not trusted ({reason}): check the host name and the board's date, or add "
+                "?ca=FILE to the URL for a private authority"
+            ) from None
+        except aiohttp.ClientConnectorError as error:
+            raise error.os_error from None
+        except aiohttp.ClientResponseError:
+            raise WrongSetup(_NOT_SHOAL) from None
+        except aiohttp.ClientError:
+            raise Outage("the target closed the connection: if that persists, check the scheme") from None
 
     async def close(self) -> None:
         """Close the connection."""
@@ -215,9 +233,4 @@ def _failure(status: int, body: bytes, *, from_shoal: bool) -> Exception:
         return Refused(detail)
     if not from_shoal:
         return WrongSetup(f"{_NOT_SHOAL} (status {status})")
-    if isinstance(error, NotFound) and "store" not in error.facts:
-        return WrongSetup(
-            "the receiving node's release of shoal cannot accept forwarded events: "
-            "update it, and run `shoal cluster confirm` there"
-        )
     return WrongSetup(f"the receiving shoal node must be reconfigured: {detail}")

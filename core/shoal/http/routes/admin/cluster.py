@@ -11,11 +11,11 @@ from msgspec import Meta
 
 import shoal
 from shoal.errors import AlreadyExists, NoLeader, NotFound, OutcomeUnknown, ShoalError
-from shoal.http.board_health import NatsReplicas
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Body, H, Response, RouteTable
 from shoal.model.machine.feature_levels import LATEST_LEVEL, LevelStatus
+from shoal.observe.cluster_view import Cluster
 
 _Name = Annotated[str, Meta(min_length=1, max_length=128)]
 _Address = Annotated[
@@ -62,103 +62,6 @@ class Confirm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The feature level to activate, which is `latest` in the response of `GET /v1/cluster/level`."""
 
     level: Annotated[int, Meta(ge=1)]
-
-
-class CatchingUp(msgspec.Struct, frozen=True):
-    """How far a member has caught up, as only the leader knows. `step` is `copy`, `check` or `log`."""
-
-    step: str
-    percent: int
-    stalled: bool
-
-
-class ClusterMember(msgspec.Struct, frozen=True):
-    """A member of the cluster. `alive` is true if the responding node received a message from it in the last 1.25 s.
-
-    `match_index` is the member's last log entry, and `lag` is the number of committed entries that the member lacks.
-    Only the leader knows these two values. `latest_level` is the latest feature level that the member supported when
-    the responding node last heard from it, or 0 if that is unknown.
-    """
-
-    id: str
-    url: str
-    role: str
-    match_index: int | None
-    lag: int | None
-    alive: bool
-    addresses: list[str]
-    latest_level: int = 0
-    progress: CatchingUp | msgspec.UnsetType = msgspec.UNSET
-
-
-class Quorum(msgspec.Struct, frozen=True):
-    """The state of the quorum. `size` is how many voters an append needs, and `alive` is how many voters are alive.
-
-    `margin` is the number of further voters that may fail. If it is negative, the cluster cannot store events.
-    """
-
-    size: int
-    alive: int
-    margin: int
-
-
-class DiscoveredNode(msgspec.Struct, frozen=True):
-    """A node that was discovered on the network and is not a member.
-
-    `empty` is true if the node has no data. Only such a node can be added to the cluster. `key_hash` is the
-    fingerprint of its key.
-    """
-
-    id: str
-    addresses: list[str]
-    empty: bool
-    key_hash: str = ""
-
-
-class Cluster(msgspec.Struct, frozen=True):
-    """The cluster, as the responding node sees it.
-
-    - `met`: the discovered nodes that are not members.
-    - `removed`: true if this node is no longer a member.
-    - `status`: what is wrong with the node; empty if nothing is.
-    - `conflict`: an identity conflict and its remedy. The cause is a cloned memory card or a move to other hardware.
-    - `forked`: the members that have acknowledged events which the cluster lacks, and so no longer take part.
-    - `disputed`: the members with other events than the responding node, while it is open which side has a quorum.
-    - `mode`: `single`, `cluster` or `jetstream`. With `jetstream`, the members are the nodes that are running.
-    - `nats`: with `jetstream`, the NATS servers that store the log, and how many more of them may fail.
-    - `latest_level`: the latest feature level that the responding node supports.
-    - `version`: the version of shoal that the responding node runs.
-    - `plain_http`: true if the responding node has a cluster's certificate, but serves other machines without HTTPS.
-    - `authorities`: the SHA-256 fingerprints of the authorities whose nodes the responding node accepts.
-    - `invites`: true if the responding member is a service, or was set up by an invitation.
-    """
-
-    cluster_id: str
-    node_id: str
-    role: str
-    leader: str | None
-    term: int
-    commit_index: int
-    applied_index: int
-    last_index: int
-    last_term: int
-    members: list[ClusterMember]
-    quorum: Quorum
-    met: list[DiscoveredNode]
-    disk_full: bool
-    removed: bool
-    status: str
-    conflict: str = ""
-    forked: list[str] = []
-    disputed: list[str] = []
-    mode: str = ""
-    nats: NatsReplicas | None = None
-    latest_level: int = 0
-    version: str = ""
-    plain_http: bool = False
-    joining: bool = False
-    authorities: list[str] = []
-    invites: bool = False
 
 
 _CHANGED: Final = Response("The cluster after the change", Cluster)

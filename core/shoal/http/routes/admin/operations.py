@@ -18,13 +18,14 @@ import shoal
 from shoal.accel.native import Implementation, implementations
 from shoal.base.findings import one_per_cause
 from shoal.errors import NoLeader, NoQuorum, ShuttingDown, StorageError, Unavailable
-from shoal.http.board_health import BoardClock, Health, NatsReplicas, read_health
+from shoal.http.board_health import BoardClock, Health, read_health
 from shoal.http.findings import collect
 from shoal.http.protocol import negotiation
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Response, RouteTable
 from shoal.model.capabilities import REPLICATING
+from shoal.observe.cluster_view import NatsReplicas
 from shoal.observe.metrics import MetricSet
 from shoal.observe.released_texts import as_problems
 from shoal.types import JSON, Limits, timestamp

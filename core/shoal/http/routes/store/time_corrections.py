@@ -15,6 +15,7 @@ from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.model.time.corrections import SHIFT_US_MAX, Correction
+from shoal.model.time.views import CorrectionList, ShownCorrection
 from shoal.types import MAX_VERSION
 
 _Position = Annotated[int, Meta(ge=1, le=MAX_VERSION)]
@@ -33,21 +34,6 @@ class SentCorrection(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     to_position: _Position
     shift_us: Annotated[int, Meta(ge=-SHIFT_US_MAX, le=SHIFT_US_MAX)]
     id: _Id | None = None
-
-
-class ShownCorrection(msgspec.Struct, frozen=True):
-    """A correction of event times."""
-
-    id: str
-    from_position: int
-    to_position: int
-    shift_us: int
-
-
-class CorrectionList(msgspec.Struct, frozen=True):
-    """The corrections of a store. Where several overlap, their shifts are added."""
-
-    corrections: list[ShownCorrection]
 
 
 ROUTES: Final = RouteTable()

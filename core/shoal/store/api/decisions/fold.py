@@ -317,8 +317,8 @@ class Fold(Generic[S]):
 def _require_nothing_removed(removed_through: int | None) -> None:
     if removed_through is None:
         raise InvalidRequest(
-            "the node does not say whether events that match the query were removed: use a token for all streams "
-            "and update every node, or pass allow_removed=True",
+            "the node does not say whether events that match the query were removed: use a token for all streams, "
+            "or pass allow_removed=True",
             pointer="query",
         )
     if removed_through:

@@ -141,13 +141,10 @@ class Source:
     def _require_no_gap(self, page: EventsPage, after: int) -> None:
         if page.removed_through is None:
             raise InvalidRequest(
-                f"the node does not say whether events were removed: update every node. {_ALLOW}"
+                f"the node does not say whether events were removed: use a token for all streams. {_ALLOW}"
             )
         if page.removed_through:
-            reason = (
-                f"retention or scavenging has removed events after position {after} that it may select. {_ALLOW}. If "
-                "none of its streams was shortened, the node is too old to tell them from others: update it"
-            )
+            reason = f"retention or scavenging has removed events after position {after} that it may select. {_ALLOW}"
             refusal = BeginningRemoved("", 0, self._stops(reason))
             refusal.facts["position"] = page.removed_through
             raise refusal

@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from shoal.client.releases import any_release
 from shoal_host.commands.firmware.mp.deploy import deploy, image
 from shoal_host.commands.firmware.mp.flash import flash
 from shoal_host.commands.firmware.mp.inspection import list_, logs
@@ -28,3 +29,4 @@ def mp() -> None:
 
     A new device needs `flash`, `provision` and `deploy`, in this order.
     """
+    click.get_current_context().with_resource(any_release())
