@@ -209,7 +209,7 @@ async def test_queues_follow_their_targets(tmp_path, monkeypatch, urls, waiting,
         running.state.delivered(1, first)
         running.state.groups = {0: {second.id: 7}, 1: {second.id: 8}}
         await home.alarms.save()
-        items = await PrivateCollection(home.store.private_document, "alarms", 3).load()
+        items = await PrivateCollection(home.store.private_document, "alarms").load()
         assert SECRET.encode() not in b"".join((*items["a"], items[""].content))
         assert decode_all(items)[0]["a"].targets == (A, B)
         with monkeypatch.context() as patch:
@@ -232,7 +232,7 @@ async def test_two_defaults_that_have_lost_their_secrets_are_set_again(tmp_path)
         running.report("outage", "happened")
         running.state.groups = {target: {running.state.outbox[0].id: 1} for target in (0, 1)}
         await home.alarms.save()
-        collection = PrivateCollection(home.store.private_document, "alarms", 3)
+        collection = PrivateCollection(home.store.private_document, "alarms")
         await collection.save({"": (await collection.load())[""]._replace(secrets=None)})  # as in a backup
     async with stepped(tmp_path, FakeClock()) as home:
         assert home.alarms.get("trouble").state.targets == (masked(A), masked(B))

@@ -8,7 +8,7 @@ import cbor2
 import pytest
 
 from shoal.errors import InvalidRequest
-from shoal.features.alarms import evaluation, event_probes, fields, store_alarms, value_probe
+from shoal.features.alarms import evaluation, event_probes, fields, value_probe
 from shoal.node import erasure
 from shoal.testing.clock import START_US, FakeClock
 from shoal.types import ANY_VERSION, CBOR, NewEvent
@@ -201,22 +201,18 @@ async def test_a_stream_that_begins_with_a_crash_neither_postpones_nor_ends_a_si
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("condition", "level_2"),
+    "condition",
     [
-        (HOT, False),
-        (HOT, True),
-        (QUIET, False),
-        (QUIET, True),
-        ({"kind": "silent", "stream": "device-a"}, True),
-        ({"kind": "silent", "stream": "misspelt"}, False),
-        ({"kind": "disk", "above": 90}, False),
-        ({"kind": "away"}, False),
-        ({"kind": "lag", "subscription": "gone", "above": 0}, False),
+        HOT,
+        QUIET,
+        {"kind": "silent", "stream": "device-a"},
+        {"kind": "silent", "stream": "misspelt"},
+        {"kind": "disk", "above": 90},
+        {"kind": "away"},
+        {"kind": "lag", "subscription": "gone", "above": 0},
     ],
 )
-async def test_a_wait_survives_restarts(tmp_path, monkeypatch, condition, level_2):
-    if level_2:
-        monkeypatch.setattr(store_alarms, "SEPARATE_ALARMS", 99)
+async def test_a_wait_survives_restarts(tmp_path, condition):
     clock, notices = FakeClock(), []
     for start in range(3):
         async with stepped(tmp_path, clock) as node:

@@ -197,7 +197,7 @@ async def test_a_connector_continues_if_its_change_cannot_be_saved(node, fakes, 
     monkeypatch.setattr(store_connectors.PrivateCollection, "save", save)
     store = (await fakes.only()).context.store
     await put(node)
-    stored = store_connectors.PrivateCollection(store.private_document, "connectors", 3)
+    stored = store_connectors.PrivateCollection(store.private_document, "connectors")
     assert [*await stored.load()] == ["input/home"]
 
 
