@@ -46,17 +46,19 @@ class Duration(click.ParamType[int]):
         return length_ms
 
 
-class DurationIn(click.ParamType[float]):
+class DurationIn(click.FloatRange):
     """A duration from `low` to `high`. These, the result and a number without a unit are all in `unit`."""
 
-    name = "duration"
-
-    def __init__(self, unit: str, low: float, high: float) -> None:
-        self._unit_ms = UNITS_US[unit] // 1000
-        self._inner = Duration(self.name, round(low * self._unit_ms), round(high * self._unit_ms), bare=unit)
+    def __init__(self, unit: str, low: float, high: float | None = None, *, min_open: bool = False) -> None:
+        super().__init__(low, high, min_open=min_open)
+        self._unit = unit
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        return self._inner.convert(value, param, ctx) / self._unit_ms
+        try:
+            length_us = parse_duration(str(value), bare=self._unit)
+        except ValueError as error:
+            self.fail(f"{value!r:.60} is not a valid duration: {error}", param, ctx)
+        return super().convert(length_us / UNITS_US[self._unit], param, ctx)
 
 
 class Size(click.ParamType[int]):

@@ -44,7 +44,7 @@ _yes_option: Final = click.option("--yes", is_flag=True, help="Do not ask. For s
 )
 @click.option(
     "--minutes",
-    type=DurationIn("m", 1 / 60_000, 1440),
+    type=DurationIn("m", 0, 1440, min_open=True),
     metavar="MINUTES",
     default=60,
     show_default=True,

@@ -18,7 +18,6 @@ from shoal.errors import InvalidRequest
 from shoal.security.token_record import load_record
 from shoal.security.token_rules import ShownToken, made_by, shown
 from shoal.security.tokens import Role, Token, TokenFile, make_token
-from shoal.types import MAX_VERSION
 from shoal_host.admin.token_progress import other_nodes, shares_tokens, wait_for_all_nodes
 from shoal_host.arguments.amounts import DurationIn
 from shoal_host.arguments.options import (
@@ -42,7 +41,7 @@ _wait_option = partial(
     click.option,
     "--wait",
     "patience_s",
-    type=DurationIn("s", 0, MAX_VERSION // 1000),
+    type=DurationIn("s", 0),
     metavar="SECONDS",
     show_default=True,
     help="How long to wait for the token change to reach all nodes of the cluster; over the network, at most 10.",
