@@ -13,7 +13,7 @@ from struct import Struct
 from typing import Any, Final, NamedTuple, NoReturn
 
 import cbor2
-import lz4.block  # type: ignore[import-untyped] # it comes without types
+import lz4.block
 import msgspec
 
 FRAME_BYTES_MAX: Final = 32 * 1024 * 1024

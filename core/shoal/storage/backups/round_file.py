@@ -19,7 +19,7 @@ from contextlib import suppress
 from hashlib import sha256
 from typing import Final, NamedTuple
 
-import lz4.block  # type: ignore[import-untyped] # it comes without types
+import lz4.block
 import msgspec
 
 from shoal.errors import StorageError
