@@ -27,7 +27,7 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True):
     - `latest` is the configuration in force. It may still be discarded.
     - `leads_in` is the term in which the node is the leader, or 0.
     - `mark` is the index and term of the last entry that the node knows to be committed.
-    - `proofs` names what the node knows to have forked from its log. Earlier releases send neither of these two.
+    - `proofs` names what the node knows to have forked from its log.
     """
 
     last_term: _Number
@@ -65,7 +65,7 @@ def announce(core: RaftNode, proofs: tuple[bytes, ...] = ()) -> bytes:
 
 
 def decode_announcement(data: bytes) -> Announcement | None:
-    """Return the `Announcement` in `data`, or None if there is no valid one. Earlier releases send none."""
+    """Return the `Announcement` in `data`, or None if there is no valid one."""
     try:
         found = msgspec.msgpack.decode(data, type=Announcement)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):

@@ -58,7 +58,7 @@ class CopyChunk(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
     """One chunk of a database transfer to another node. `number` counts from 0.
 
     The first chunk of each part has the `bounds` of terms, without which the receiver could not recognise a fork among
-    the entries that it skips. Earlier releases neither send nor read them.
+    the entries that it skips.
     """
 
     transfer: int

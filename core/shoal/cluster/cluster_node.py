@@ -44,13 +44,13 @@ from shoal.cluster.stale_members import StaleMemberDetector
 from shoal.cluster.token_sync import TokenMessage, TokenSync
 from shoal.config import Config
 from shoal.errors import ConfigError, NoLeader, Unavailable
-from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal.model.machine.feature_levels import LATEST_LEVEL, describe_too_old, is_too_old
 from shoal.node.forks import Forks
 from shoal.node.node import Dependencies, Node
 from shoal.node.others import Others
 from shoal.peers.addresses import Advertised, find_advertised
 from shoal.peers.frames import FrameError
-from shoal.peers.hello import PROTOCOL_VERSION, Hello, PeerSeen, Refusal
+from shoal.peers.hello import OLD_RELEASE, PROTOCOL_VERSION, Hello, PeerSeen, Refusal
 from shoal.peers.transport import PeerTransport
 from shoal.raft.log import Member
 from shoal.raft.membership import holds_key
@@ -292,6 +292,8 @@ class ClusterNode(Others):
         return not (has_own_data and self.members.configuration.members)
 
     def _refusal(self, seen: PeerSeen) -> Refusal | None:
+        if is_too_old(seen.hello.feature_level):
+            return Refusal(OLD_RELEASE, describe_too_old(seen.hello.node_id))
         admission = self.members.admission
         return self._forked.objection(seen) or admission.refusal(seen) or self.stale_members.objection(seen)
 
@@ -305,6 +307,9 @@ class ClusterNode(Others):
         self.stale_members.refused(node_id, refusal)
 
     def _on_seen(self, seen: PeerSeen) -> None:
+        if is_too_old(seen.hello.feature_level):
+            self.members.on_hello(seen)  # Only the status needs it. The peer takes no part in a bootstrap.
+            return
         self._forked.hear(seen)
         self._apply_tail_if_outside()
         if self._forked.objection(seen) is not None:

@@ -77,7 +77,7 @@ ROOM_WAIT_S: Final = 4.0
 """How long an entry waits for a full log to be compacted. It is less than the default timeout of a request."""
 FULL: Final = "the log in NATS is full: give JetStream more storage, or raise the stream's max_bytes"
 _FULL_RESPONSE: Final = b"full"
-"""The leader's response to a read that it cannot confirm for lack of space. Earlier releases take it for a refusal."""
+"""The leader's response to a read that it cannot confirm for lack of space."""
 _TAIL_ENTRIES: Final = (1, 100, 10_000)
 """How far back `_tail` reads in each of its attempts."""
 PART_BYTES: Final = 1024 * 1024

@@ -20,6 +20,7 @@ from nats.errors import Error as NatsError
 from shoal import telemetry
 from shoal.jetstream.connection import Connection
 from shoal.jetstream.tunnel import Segment, Signal, Tunnel
+from shoal.model.machine.feature_levels import is_too_old
 from shoal.model.time.shared_time import TimeMessage
 from shoal.node.shared_clock import SharedClock
 
@@ -41,7 +42,7 @@ class Status(msgspec.Struct, frozen=True):
     """The status that a node broadcasts to the other nodes.
 
     The node's token file includes all changes up to the log index `tokens_index`. `lost` says why the stream lacks or
-    contradicts the node's entries, if it does. It is None for nodes of earlier releases, which exit in that case.
+    contradicts the node's entries, if it does.
     """
 
     node_id: str
@@ -52,7 +53,7 @@ class Status(msgspec.Struct, frozen=True):
     applied_index: int
     tokens_index: int
     archives: tuple[str, ...]
-    lost: str | None = None
+    lost: str = ""
 
 
 class _Presence(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -125,12 +126,13 @@ class Peers:
         return {seen.status.node_id: seen.status for seen in oldest_first if seen.at_ms > since_ms}
 
     def address_of(self, node_id: str) -> str | None:
-        """Return the address of the process that runs as `node_id`, or None if no such process is alive."""
+        """Return the address of the process that runs as `node_id`, or None if it is not alive, or is refused."""
         since_ms = self._clock.monotonic_ms() - ALIVE_MS
         found = [
             (seen.status.leads, seen.at_ms, address)
             for address, seen in self._seen.items()
             if seen.status.node_id == node_id and seen.at_ms > since_ms
+            if not is_too_old(seen.status.latest_level)
         ]
         # After a restart, two addresses may have the same node id. Prefer one that leads, then the latest to report.
         return max(found)[2] if found else None

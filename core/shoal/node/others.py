@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from shoal.errors import NoLeader, ShoalError
@@ -10,6 +10,9 @@ from shoal.errors import NoLeader, ShoalError
 
 class Others:
     """The other members. This class describes a node that has none, and each kind of cluster has a subclass."""
+
+    refused: Collection[str] = ()
+    """The nodes that are refused for their release, but that the log may name as its leader."""
 
     def feature_levels(self) -> Mapping[str, int]:
         """Map each other member to the highest feature level that it supports, or to 0 if it has not connected."""

@@ -4,9 +4,6 @@ The way that loses least comes first. A command stands in backticks or on an ind
 from words in capitals.
 """
 
-# Advice about damage must keep the words "`shoal salvage", because the commands of earlier releases recognise damage by
-# finding them in a node's text.
-#
 # The advice depends on the node's `Setup`. Its `role` is `single`, `member` (another member has the events too),
 # `witness`, or `cache` (the log is in JetStream). Its `installation` is `plain`, `embedded` in a program, a `service`
 # of systemd, or a shoal `card`.
@@ -71,7 +68,7 @@ def advise(incident: Incident, node: Setup = _ANY_NODE) -> str:
         case Disputed():
             sentences = [
                 "Keep the data of all members",
-                "Start those that are down, and update those that run an earlier release",
+                "Start those that are down",
                 "This finding then says which side continues, and how to get the events of the other",
                 _MANUAL,
             ]

@@ -28,7 +28,7 @@ NOT_KNOWN: Final = "not-known"
 OLD_KEY: Final = "old-key"
 """Refusal reason: the member's key has been replaced."""
 OLD_RELEASE: Final = "old-release"
-"""Refusal reason: the member's release does not support the feature level in force."""
+"""Refusal reason: the member's release does not support the feature level in force, or is too old."""
 
 FORGOTTEN: Final = "forgotten"
 """Refusal reason: the member has lost log entries that it had already acknowledged."""
@@ -61,7 +61,7 @@ class ProcessInstance(msgspec.Struct, frozen=True, array_like=True):
     """Identifies a node's process, so that a node on a cloned SD card can be told from the original.
 
     - `run` is a random id, drawn at each start.
-    - `boot` counts the starts on this data directory. It is 0 for earlier releases, which send none of these fields.
+    - `boot` counts the starts on this data directory.
     - `forgot` is true if the node has lost acknowledged entries and has not been demoted to a learner yet.
     - `starts` lists (`boot`, `run`) for recent starts.
     """
@@ -76,11 +76,13 @@ class ProcessInstance(msgspec.Struct, frozen=True, array_like=True):
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     """The first message in each direction, with the sender's identity and addresses. Add new fields at the end.
 
+    The defaults let a node decode the hello of any release, and so tell that peer why it is refused.
+
     - `empty` is true if the sender has no data yet.
     - `feature_level` is the latest level that the sender's release supports.
-    - `known` lists `HOST:PORT` addresses of other nodes of the cluster. Earlier releases neither send nor read it.
+    - `known` lists `HOST:PORT` addresses of other nodes of the cluster.
     - `archives` lists the names of the archives in the sender's configuration.
-    - `members` is an encoded shoal.cluster.announcement.Announcement. Earlier releases neither send nor read it.
+    - `members` is an encoded shoal.cluster.announcement.Announcement.
     """
 
     version: int
@@ -120,7 +122,7 @@ class Ping(msgspec.Struct, frozen=True, array_like=True, tag="ping"):
 
 
 class Pong(msgspec.Struct, frozen=True, array_like=True, tag="pong"):
-    """The response to a `Ping`, with the sender's time. Earlier releases neither send nor read the time."""
+    """The response to a `Ping`, with the sender's time."""
 
     number: int
     time: TimeMessage | None = None

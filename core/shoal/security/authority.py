@@ -33,7 +33,6 @@ from shoal.security.certificates import (
     roots,
 )
 from shoal.security.https import (
-    earlier_releases_can_read,
     https_authority,
     is_trusted,
     make_https_ca,
@@ -158,10 +157,6 @@ def issue_node(
                 f"{HTTPS_CA_KEY_FILE} is missing: copy it from the authority's directory or its backup, or replace the "
                 "authority with `shoal ca rotate begin`",
             )
-    elif not earlier_releases_can_read(ca_pem):
-        # Earlier releases refuse to start with an HTTPS authority that names no cluster, such as the one that they made
-        # for cards. This node may run such a release, and gets no certificate for browsers, so leave that one out.
-        ca_pem = b"".join(roots(ca_pem))
     issue(authorities.signing, node_id, directory, ca_pem=ca_pem, renew=renew, hosts=hosts, https=https)
     _renew_card(authorities, node_id, directory)
 

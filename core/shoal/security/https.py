@@ -58,15 +58,6 @@ def https_authority(ca_pem: bytes, key_pem: bytes) -> Authority:
     raise CertificateError("https-ca-key.pem is not the key of https-ca.pem: restore both from your backup")
 
 
-def earlier_releases_can_read(ca_pem: bytes) -> bool:
-    """Return whether nodes of earlier releases start with this `ca.pem`.
-
-    They refuse the HTTPS authority that they themselves created for cards, because it names no cluster.
-    """
-    subjects = (x509.load_pem_x509_certificate(root).subject for root in https_roots(ca_pem))
-    return all(subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME) for subject in subjects)
-
-
 def make_https_key() -> bytes:
     """A new private key, as PEM."""
     return _key_pem(ec.generate_private_key(ec.SECP256R1()))

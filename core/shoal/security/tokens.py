@@ -45,7 +45,7 @@ ROLES: Final[tuple[Role, ...]] = ("read", "append", "admin")
 _PREFIX: Final = "shoal_"
 _RANDOM_BYTES: Final = 32
 _FORMAT: Final = 1
-_MOUNT_ADVICE: Final = 'On Kubernetes, follow "From release 0.6" in `shoal manual reference/feature-levels`'
+_MOUNT_ADVICE: Final = "On Kubernetes, follow the steps of release 0.7.0 in `shoal manual changelog`"
 
 
 class Token(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

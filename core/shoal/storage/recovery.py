@@ -52,7 +52,7 @@ from shoal.errors import (
     ShoalError,
     StorageError,
 )
-from shoal.model.machine.feature_levels import LATEST_LEVEL, require_supported
+from shoal.model.machine.feature_levels import LATEST_LEVEL, OLDEST_RUNNING, require_supported
 from shoal.observe.advice import advise
 from shoal.observe.incidents import Damaged
 from shoal.raft.log import level_at
@@ -407,9 +407,9 @@ def _remove_interrupted_copy(files: Files, layout: DataLayout, generation: str, 
 
 
 def _notes_of_level(journal: Journal, engine: Engine) -> list[str]:
-    """Return the messages for the operator if the data is not at the latest feature level."""
+    """Return the messages for the operator if an upgrade waits for its confirmation."""
     level = journal.configuration.feature_level
-    if level == LATEST_LEVEL or journal.last_index == 0:
+    if not OLDEST_RUNNING <= level < LATEST_LEVEL:
         return []
     # `shoal cluster confirm` first raises the feature level of the database files, and then that of the cluster. It was
     # interrupted between these steps.

@@ -8,6 +8,7 @@ from typing import Any, TypeVar, TypeVarTuple
 
 from shoal.errors import InvalidRequest
 from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal.raft.log import Configuration
 from shoal.storage.engine.sql_view import fetch_one
 from shoal.storage.engine.store_db import StoreDb
 from shoal.storage.queries import queries
@@ -23,6 +24,7 @@ class InstantLog:
     role = "leader"
     leader = "memory"
     term = 1
+    configuration = Configuration(feature_level=LATEST_LEVEL)
     feature_level = LATEST_LEVEL
     serves = has_decided_all = True
     has_others = False

@@ -9,7 +9,7 @@ import click
 from shoal.base.portable.streams import export_line
 from shoal.firmware.provisioning import MQTT_PORT, MQTT_USER, broker_host, broker_input_name
 from shoal.firmware.release import Release
-from shoal.model.machine.feature_levels import CONNECTORS, TOKEN_CREATORS
+from shoal.model.machine.feature_levels import OLDEST_RELEASE, is_too_old
 from shoal_host.cards.provisioner import BoardRecords, Provisioner
 from shoal_host.terminal.exits import one_line
 from shoal_host.terminal.output import note
@@ -25,28 +25,21 @@ def client_variables(provisioner: Provisioner, board: BoardRecords) -> dict[str,
     }
 
 
-def warn_of_ignored_settings(release: Release, boards: Sequence[BoardRecords]) -> None:
-    """Warn if the firmware `release` is too old for a setting, because the board would ignore it silently."""
-    if release.feature_level < CONNECTORS and any(board.provisioning.mqtt_password for board in boards):
+def warn_of_ignored_settings(release: Release, _boards: Sequence[BoardRecords]) -> None:
+    """Warn if the card's firmware may ignore settings. `release` is the one that was flashed."""
+    if is_too_old(release.feature_level):
         note(
             one_line(
-                f"warning: version {release.version} has no MQTT broker. A board that still runs it ignores "
-                "mqtt_password until you update the board with `shoal ota`."
+                f"warning: the card was flashed with version {release.version}, whose shoal is older than "
+                f"{OLDEST_RELEASE}. If the board still runs it, it may ignore settings and KEEP FORMER TOKENS VALID "
+                "until you update it with `shoal ota`."
             )
         )
 
 
-def warn_of_remaining_access(release: Release, board: BoardRecords) -> None:
-    """Say what `--new-credentials` shuts out, and what it cannot. `release` is the one that was flashed."""
-    if release.feature_level < TOKEN_CREATORS:
-        note(
-            one_line(
-                f"warning: the card was flashed with version {release.version}. If the board still runs it, THE FORMER "
-                "TOKENS STAY VALID until you update it with `shoal ota`, and it must not have other members."
-            )
-        )
-    else:
-        note("All former tokens will be refused. Give your programs new ones with `shoal tokens create`.")
+def warn_of_remaining_access(board: BoardRecords) -> None:
+    """Say what `--new-credentials` shuts out, and what it cannot."""
+    note("All former tokens will be refused. Give your programs new ones with `shoal tokens create`.")
     note("All former SSH keys are removed, even if you named them again.")
     if board.provisioning.mqtt_password:
         note("If others may know the broker's password, set a new mqtt_password in a provisioning file.")

@@ -16,16 +16,16 @@ from shoal.cluster import members as cluster_members
 from shoal.cluster.monitor import ClusterMonitor
 from shoal.errors import ConfigError, NoLeader, ShoalError, StorageError
 from shoal.model.machine import feature_levels
-from shoal.model.machine.commands import CreateStore
-from shoal.node import feature_level, leadership, node
+from shoal.model.machine.commands import CreateStore, SaveSnapshot
+from shoal.node import leadership, node
 from shoal.peers.hello import OLD_RELEASE
 from shoal.raft import membership
 from shoal.raft.log import Configuration
 from shoal.raft.log import Member as LogMember
 from shoal.server.shoald import Shoald
-from shoal.storage.tables.schema import SCHEMAS
 from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, voters
 from tests.support.fixtures.http_node import configured
+from tests.support.fixtures.levels import add_next_level
 from tests.support.waiting import containing, equal_to, eventually
 
 
@@ -411,10 +411,7 @@ async def test_a_feature_level_is_confirmed_when_every_member_understands_it(
     leader = await cluster.grow()
     members = leader.node.members
     now, later = feature_levels.LATEST_LEVEL, feature_levels.LATEST_LEVEL + 1
-    monkeypatch.setattr(feature_level, "LATEST_LEVEL", later)
-    monkeypatch.setattr(feature_levels, "LATEST_LEVEL", later)
-    monkeypatch.setitem(SCHEMAS, later, SCHEMAS[now])
-    monkeypatch.setitem(feature_levels.CHANGES, later, ("Everything is new.",))
+    add_next_level(monkeypatch)
     asked = await cluster.up["n2"].http.call("GET", "/v1/cluster/level")
     assert asked.json["changes"] == ["Everything is new."]
     assert asked.json["waits_for"] == [
@@ -426,6 +423,10 @@ async def test_a_feature_level_is_confirmed_when_every_member_understands_it(
     assert refusal is not None
     assert refusal.reason == OLD_RELEASE
     await members.reconcile()
+    monkeypatch.setattr(SaveSnapshot, "level", later)
+    for each in cluster.up.values():
+        refused = await each.http.call("PUT", "/v1/streams/s/snapshots/0", {"data": 1})
+        assert (refused.status, "then run `shoal cluster confirm`" in refused.json["detail"]) == (400, True)
     early = await leader.http.call("POST", "/v1/cluster/confirm", {"level": later})
     assert (early.status, early.json["outcome"]) == (503, "not-applied")
     assert "n2 runs a release" in early.json["detail"]
@@ -441,6 +442,7 @@ async def test_a_feature_level_is_confirmed_when_every_member_understands_it(
     for _ in range(2):  # Confirming is idempotent.
         confirmed = await cluster.up["n2"].http.call("POST", "/v1/cluster/confirm", {"level": later})
         assert (confirmed.status, confirmed.json["confirmed"]) == (200, later)
+    assert (await leader.http.call("PUT", "/v1/streams/s/snapshots/0", {"data": 1})).status == 204
     monkeypatch.setattr(cluster_node, "LATEST_LEVEL", now)
     await cluster.start("n4")
     old = await leader.http.call("POST", "/v1/cluster/join", {"address": cluster.peer_address("n4")})

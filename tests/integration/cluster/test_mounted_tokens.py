@@ -96,7 +96,7 @@ async def test_a_revocation_that_cannot_be_stored_fails_is_reported_and_locks_th
     assert await pods.findings("n1") == []
     reply = await pods.call("n1", pods.admin, "DELETE", f"/v1/tokens/{token_id(pods.leaked)}")
     assert reply.status >= 500
-    assert "From release 0.6" in reply.json["detail"]
+    assert "steps of release 0.7.0" in reply.json["detail"]
     await pods.until_status(pods.leaked, 401)
     for name in NAMES:
         (finding,) = await pods.findings(name)
@@ -175,7 +175,7 @@ async def test_without_a_whole_copy_a_pod_admits_nobody_and_revokes_nothing(pods
     await pods.restart("n3", with_secret=False)
     await eventually(lambda: pods.cluster.up["n3"].node.tokens.file_error is not None)
     for token in (pods.admin, pods.leaked, ""):
-        assert "From release 0.6" in (await pods.call("n3", token)).json["detail"]
+        assert "steps of release 0.7.0" in (await pods.call("n3", token)).json["detail"]
     with pytest.raises(tokens.ConfigError, match="From release"):  # as in `shoal tokens create`
         await asyncio.to_thread(TokenFile(directory).clear_if_wiped)
     assert pods.cluster.up["n3"].node.node.shared_tokens.revoked == ()

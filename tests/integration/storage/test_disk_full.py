@@ -11,11 +11,11 @@ import apsw
 import pytest
 
 from shoal.errors import DiskFull, InvalidRequest, ShoalError, ShuttingDown, StreamNotFound, Timeout
-from shoal.node import feature_level
 from shoal.node.node import Dependencies, Node
 from shoal.storage.engine.engine import Engine
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NO_STREAM
+from tests.support.fixtures.levels import NEXT_LEVEL, add_next_level
 from tests.support.fixtures.nodes import (
     SEGMENT,
     FailingFiles,
@@ -339,21 +339,20 @@ async def test_a_first_start_fails_if_the_disk_fills_up_during_bootstrap(tmp_pat
 async def test_confirming_a_level_on_a_full_disk_changes_nothing_and_can_be_retried(
     tmp_path, full, monkeypatch
 ):
-    monkeypatch.setattr(feature_level, "LATEST_LEVEL", 1)
     async with opened(small(tmp_path), Dependencies(clock=FakeClock(), vfs=full.name)) as node:
         await node.store("main").streams.append("a", NO_STREAM, events(3))
         await commit(node)
-        monkeypatch.setattr(feature_level, "LATEST_LEVEL", 2)
+        add_next_level(monkeypatch, node)
         node._writer._release_reserve = lambda: setattr(full, "full", False)
         migrate = node._engine.catalog.migrate_durably
         node._engine.catalog.migrate_durably = _also_first(lambda: setattr(full, "full", True), migrate)
-        with pytest.raises(DiskFull, match="then try again"):
-            await node.feature_level.confirm(2)
+        with pytest.raises(DiskFull, match="free some space"):
+            await node.feature_level.confirm(NEXT_LEVEL)
         assert not node.failed.done()
-        assert node.feature_level.status().confirmed == 1
+        assert node.feature_level.status().confirmed == NEXT_LEVEL - 1
         node._engine.catalog.migrate_durably = migrate
-        await node.feature_level.confirm(2)
-        assert node.feature_level.status().confirmed == 2
+        await node.feature_level.confirm(NEXT_LEVEL)
+        assert node.feature_level.status().confirmed == NEXT_LEVEL
         assert (await node.verify()).problems == []
 
 

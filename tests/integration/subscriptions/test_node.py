@@ -14,7 +14,6 @@ from typing import Any
 import pytest
 
 from shoal.errors import LeaseExpired, NotFound, ShuttingDown
-from shoal.node import feature_level
 from shoal.node.node import Dependencies
 from shoal.store.subscriptions import source as source_module
 from shoal.testing.clock import FakeClock
@@ -324,16 +323,11 @@ async def test_idle_subscriptions_release_their_dispatchers(tmp_path):
         assert (stats.delivered, stats.lag, stats.consumers) == (1, 0, [])
 
 
-async def test_a_selector_of_level_1_stays_the_same_subscription(tmp_path, monkeypatch):
-    """Feature level 1 rounds the numbers in a selector. Repeating the create call must still be idempotent."""
+async def test_a_selector_of_level_1_stays_the_same_subscription(tmp_path):
+    """Feature level 1 rounded the numbers in a selector. Repeating the create call must still be idempotent."""
     selector = {"n": Decimal("0.1234567890123456789")}
-    monkeypatch.setattr(feature_level, "LATEST_LEVEL", 1)
     async with opened(small(tmp_path)) as node:
         subscriptions = node.store("main").subscriptions
-        made = await subscriptions.create("event_payload", selector, "sub")
-        assert made.selector == {"n": 0.12345678901234568}
-        assert await subscriptions.create("event_payload", selector, "sub") == made
-        monkeypatch.setattr(feature_level, "LATEST_LEVEL", 2)
-        await node.feature_level.confirm(2)
+        made = await subscriptions.create("event_payload", {"n": 0.12345678901234568}, "sub")
         assert await subscriptions.create("event_payload", selector, "sub") == made
         assert (await subscriptions.create("event_payload", selector, "new")).selector == selector

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from shoal.errors import EventIdReused, InvalidRequest
+from shoal.errors import EventIdReused, Unavailable
 from shoal.model.time.corrections import Correction
-from shoal.node import feature_level
 from shoal.node.node import Dependencies, Node
 from shoal.storage.tables.time_index import BLOCK
 from shoal.testing.clock import START_US, FakeClock
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.backups import back_up, restored
+from tests.support.fixtures.levels import held_at
 from tests.support.fixtures.nodes import events, everything, image, opened, small
 from tests.support.waiting import eventually
 
@@ -37,20 +37,17 @@ async def in_hour(node: Node, number: int) -> int:
 
 
 @pytest.mark.slow
-async def test_level_1_files_support_time_queries_and_occurred_at_requires_level_2(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(feature_level, "LATEST_LEVEL", 1)
+async def test_level_1_files_support_time_queries_and_occurred_at_requires_level_2(tmp_path: Path) -> None:
     clock = FakeClock()
+    with held_at(1):
+        async with opened(small(tmp_path / "old"), Dependencies(clock=clock)) as node:
+            await fill(node, clock)
+            whole = await back_up(node, tmp_path / "whole")
+            assert [await in_hour(node, number) for number in (0, 7, 19, 20)] == [300, 300, 300, 0]
+            with pytest.raises(Unavailable, match="shoal cluster confirm"):
+                await node.store("main").streams.append("s", ANY_VERSION, [OLD])
     async with opened(small(tmp_path / "old"), Dependencies(clock=clock)) as node:
-        await fill(node, clock)
-        whole = await back_up(node, tmp_path / "whole")
-        assert [await in_hour(node, number) for number in (0, 7, 19, 20)] == [300, 300, 300, 0]
         streams = node.store("main").streams
-        with pytest.raises(InvalidRequest, match="shoal cluster confirm"):
-            await streams.append("s", ANY_VERSION, [OLD])
-        monkeypatch.setattr(feature_level, "LATEST_LEVEL", 2)
-        await node.feature_level.confirm(2)
         await streams.append("s", ANY_VERSION, [OLD])
         node._writer.commit()
         await eventually(lambda: not node._engine.stores["main"].lacks_blocks)

@@ -18,6 +18,7 @@ from msgspec.structs import astuple
 
 from shoal.errors import StreamTombstoned
 from shoal.model.lost import LOST_STREAM, LOST_TYPE
+from shoal.model.machine.feature_levels import OLDEST_RUNNING
 from shoal.model.rows import CLOCK_US
 from shoal.node.node import Dependencies
 from shoal.salvage.report import Report, StoreReport, Versions
@@ -123,8 +124,8 @@ async def _judge_node(
             if shared & {token.id for token in past.revoked_tokens}:
                 faults.append("the catalogue has a revoked token")
         main, before = node.store("main"), stores["main"]
-        if main.feature_level != report.level:
-            faults.append(f"the feature level is {main.feature_level}, but the report says {report.level}")
+        if (level := node.feature_level.status().confirmed) != max(report.level, OLDEST_RUNNING):
+            faults.append(f"the feature level is {level}, but the report says {report.level}")
         try:
             await main.streams.append("hard", ANY_VERSION, [NewEvent("e", 1)])
             if "hard" not in case.hits.stores["main"].streams:

@@ -10,12 +10,12 @@ import pytest
 from shoal.config import StoreConfig
 from shoal.errors import ConfigError, DataDirLocked, StorageError
 from shoal.model.machine.feature_levels import LATEST_LEVEL
-from shoal.node import feature_level
 from shoal.node.node import Node
 from shoal.storage.engine.engine import Engine
 from shoal.storage.recovery import Lock
 from shoal.storage.tables.schema import SCHEMAS
 from shoal.types import ANY_VERSION, NO_STREAM
+from tests.support.fixtures.levels import NEXT_LEVEL, add_next_level
 from tests.support.fixtures.nodes import (
     FailingFiles,
     commit,
@@ -204,10 +204,10 @@ def test_an_unusable_directory_is_refused_with_the_remedy(tmp_path):
 
 
 async def test_a_start_reports_an_interrupted_confirmation_of_a_feature_level(tmp_path, monkeypatch):
-    monkeypatch.setattr(feature_level, "LATEST_LEVEL", 1)
     async with opened(small(tmp_path / "a"), inline_dependencies()) as node:
+        add_next_level(monkeypatch, node)
         image(tmp_path / "a", tmp_path / "before")
-        await node._writer.raise_file_level(2)
+        await node._writer.raise_file_level(NEXT_LEVEL)
         image(tmp_path / "a", tmp_path / "cut")
     async with opened(small(tmp_path / "before"), inline_dependencies()) as node:
         assert "can open it again" in "\n".join(node.notes)
@@ -238,11 +238,10 @@ async def test_databases_rebuilt_from_the_journal_are_refused_by_earlier_release
 
 
 async def test_data_stays_at_its_level_though_its_last_store_is_dropped(tmp_path, monkeypatch):
-    with monkeypatch.context() as earlier:
-        earlier.setattr(feature_level, "LATEST_LEVEL", 1)
-        await filled(tmp_path)
+    await filled(tmp_path)
+    add_next_level(monkeypatch)
     async with opened(small(tmp_path), inline_dependencies()) as node:
         await node.drop_store("main")
     async with opened(small(tmp_path), inline_dependencies()) as node:
         assert list(node.stores) == ["main"]
-        assert node.feature_level.status().confirmed == 1
+        assert node.feature_level.status().confirmed == LATEST_LEVEL

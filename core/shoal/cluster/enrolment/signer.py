@@ -184,7 +184,7 @@ class Enroller:
         return True
 
     def _offer(self, authorities: Authorities) -> Offer:
-        # Earlier releases cannot read every HTTPS authority, so those follow in `Enrolled`.
+        # The HTTPS authorities follow in `Enrolled`.
         ca_pem = b"".join(roots(authorities.ca_pem))
         # The authority vouches for this server's TLS key. The applicant's token names the authority, so the applicant
         # can rule out an impostor before it sends the token's secret.
@@ -239,7 +239,7 @@ def _sign_for_browsers(authorities: Authorities, join: Join, token: JoinToken) -
     if not https_roots(authorities.ca_pem):
         return b""
     if authorities.https is None or not join.https_key:
-        why = f"{HTTPS_CA_KEY_FILE} is missing here" if join.https_key else "it runs an earlier release"
+        why = f"{HTTPS_CA_KEY_FILE} is missing here" if join.https_key else "it has sent no key for that"
         _log.warning(
             "%s gets no certificate for browsers, because %s; correct that, then: shoal ca enrol --renew",
             join.node_id,

@@ -63,7 +63,7 @@ SkipKnown = Annotated[
     bool,
     Meta(
         description="Stores only the events whose ids are new to their stream, instead of refusing an append that "
-        "repeats some ids. A known id with other content is still refused. Needs feature level 3."
+        "repeats some ids. A known id with other content is still refused."
     ),
 ]
 WaitMs = Annotated[

@@ -22,15 +22,13 @@ class TokenSharing(Protocol):
     file_error: ConfigError | None
 
     @property
-    def is_shared(self) -> bool: ...
-    @property
     def behind(self) -> Callable[[int], tuple[str, ...]]: ...  # the nodes that lack the change at a log index
     async def commit(self, decide: Decide) -> int:
         """Make a change as the leader, and return its log index once this node's file has it."""
 
 
 class TokenChanges:
-    """Changes the tokens of the cluster if they are shared, and otherwise those in the node's file."""
+    """Changes the tokens of the cluster, or on a single node those in its file."""
 
     def __init__(self, file: TokenFile) -> None:
         self.file = file
@@ -47,7 +45,7 @@ class TokenChanges:
 
         sharing = self.sharing
         async with self._turn:
-            if sharing is None or not sharing.is_shared:
+            if sharing is None:
                 await asyncio.to_thread(self._change_file, if_still_valid)
                 return ()
             index = await sharing.commit(if_still_valid)

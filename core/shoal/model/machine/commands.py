@@ -2,8 +2,8 @@
 
 An entry is one byte with the codec's version, followed by a `Proposal` in msgpack. Each command is a tagged array.
 
-Add new fields at the end and with a default, so that older entries can be decoded. Every new field or command needs a
-feature level (shoal.model.machine.feature_levels), because older releases refuse entries that they do not understand.
+Add new fields at the end and with a default, so that older entries can be decoded. A release refuses entries that it
+does not understand, so a new field needs a new command, whose `level` is the latest feature level.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 import msgspec
 
 from shoal.errors import InvalidRequest
+from shoal.model.machine.feature_levels import FIRST_LEVEL
 from shoal.model.machine.removed_positions import Removed
 from shoal.model.time.corrections import Correction
 from shoal.security.tokens import Token
@@ -37,6 +38,12 @@ else:
 
 class _Logged(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """The base of every structure in a log entry: it is encoded as an array, and unknown fields are refused."""
+
+
+class _Command(_Logged, frozen=True):
+    """The base of every command. `CommandQueue.put` refuses a command until the cluster has reached its `level`."""
+
+    level: ClassVar[int] = FIRST_LEVEL
 
 
 class ProposedEvent(_Logged, frozen=True):
@@ -78,7 +85,7 @@ class TimedWrite(Write, frozen=True):
     events: list[TimedEvent]  # type: ignore[assignment]
 
 
-class Append(_Logged, frozen=True, tag=1):
+class Append(_Command, frozen=True, tag=1):
     """Append to one or several streams, all or nothing."""
 
     store: str
@@ -87,18 +94,22 @@ class Append(_Logged, frozen=True, tag=1):
 
 
 class AppendExtended(Append, frozen=True, tag=14):
-    """An append that has timestamps from its sender, or reuses ids of deleted events. Requires feature level 2.
+    """An append that has timestamps from its sender, or reuses ids of deleted events.
 
     `reuse_ids` has one element per write. To allow a write to reuse ids, set its element to the version of the stream's
     last deleted event. None forbids reuse.
     """
+
+    level: ClassVar[int] = 2
 
     writes: list[TimedWrite]  # type: ignore[assignment]
     reuse_ids: list[int | None] = []
 
 
 class AppendSkipping(AppendExtended, frozen=True, tag=23):
-    """An append that skips events which are already stored in their streams. Requires feature level 3."""
+    """An append that skips events which are already stored in their streams."""
+
+    level: ClassVar[int] = 3
 
 
 class FirstVersion(_Logged, frozen=True):
@@ -109,11 +120,13 @@ class FirstVersion(_Logged, frozen=True):
 
 
 class ImportEvents(AppendSkipping, frozen=True, tag=30):
-    """Append copies of another store's events in their order, and skip those that are known. Requires feature level 9.
+    """Append copies of another store's events in their order, and skip those that are known.
 
     `writes` may be empty, and may name a stream more than once. A stream without events begins as its item in
     `beginnings` says. `removed_types` and `removed_tags` are names that the other store's removed events had.
     """
+
+    level: ClassVar[int] = 9
 
     beginnings: dict[str, FirstVersion] = {}
     removed_types: list[str] = []
@@ -153,7 +166,7 @@ def _timed(write: Write) -> TimedWrite:
     return TimedWrite(write.stream_id, write.expected_version, events)
 
 
-class DeleteStream(_Logged, frozen=True, tag=2):
+class DeleteStream(_Command, frozen=True, tag=2):
     """Delete a stream. After a `hard` delete, it can never be appended to again."""
 
     store: str
@@ -162,7 +175,7 @@ class DeleteStream(_Logged, frozen=True, tag=2):
     hard: bool
 
 
-class SaveSnapshot(_Logged, frozen=True, tag=3):
+class SaveSnapshot(_Command, frozen=True, tag=3):
     """Save a client's snapshot."""
 
     store: str
@@ -175,18 +188,20 @@ class SaveSnapshot(_Logged, frozen=True, tag=3):
 
 
 class AppendAndSave(AppendExtended, frozen=True, kw_only=True, tag=22):
-    """Atomically append events and replace `document`, a snapshot for internal use. Requires feature level 2.
+    """Atomically append events and replace `document`, a snapshot for internal use.
 
     The command succeeds only if `document.version` is one higher than the stored document's version. `writes` may be
     empty, and may name a stream more than once. If `urgent` is set, the command is accepted even while the disk is
     full.
     """
 
+    level: ClassVar[int] = 2
+
     document: SaveSnapshot
     urgent: bool = False
 
 
-class DeleteSnapshots(_Logged, frozen=True, tag=4):
+class DeleteSnapshots(_Command, frozen=True, tag=4):
     """Delete one snapshot of a stream, or all of its snapshots if `version` is None."""
 
     store: str
@@ -194,13 +209,13 @@ class DeleteSnapshots(_Logged, frozen=True, tag=4):
     version: int | None = None
 
 
-class CreateStore(_Logged, frozen=True, tag=5):
+class CreateStore(_Command, frozen=True, tag=5):
     """Create a store. Does nothing if it exists."""
 
     store: str
 
 
-class DropStore(_Logged, frozen=True, tag=6):
+class DropStore(_Command, frozen=True, tag=6):
     """Drop a store with all its events. Does nothing if it does not exist."""
 
     store: str
@@ -218,7 +233,7 @@ class Definition(_Logged, frozen=True):
     start_from: Beginning | int
 
 
-class CreateSubscription(_Logged, frozen=True, tag=7):
+class CreateSubscription(_Command, frozen=True, tag=7):
     """Create a subscription, or do nothing if it exists with the same definition and options.
 
     That comparison covers only the options named in `given`, which are those that the caller set explicitly.
@@ -232,10 +247,12 @@ class CreateSubscription(_Logged, frozen=True, tag=7):
 
 
 class RecreateSubscription(CreateSubscription, frozen=True, tag=32):
-    """Create an output's subscription in place of its present one, if it has any. Requires feature level 9."""
+    """Create an output's subscription in place of its present one, if it has any."""
+
+    level: ClassVar[int] = 9
 
 
-class ChangeSubscription(_Logged, frozen=True, tag=8):
+class ChangeSubscription(_Command, frozen=True, tag=8):
     """Replace the subscription options that `given` names, and keep the other options.
 
     `created_us`, if set, must equal the subscription's creation time. This protects a newer subscription of the same
@@ -250,12 +267,14 @@ class ChangeSubscription(_Logged, frozen=True, tag=8):
 
 
 class ChangeSelector(ChangeSubscription, frozen=True, tag=29):
-    """A `ChangeSubscription` that also replaces the selector, and keeps the progress. Requires feature level 5."""
+    """A `ChangeSubscription` that also replaces the selector, and keeps the progress."""
+
+    level: ClassVar[int] = 5
 
     selector: bytes = b"null"
 
 
-class DeleteSubscription(_Logged, frozen=True, tag=9):
+class DeleteSubscription(_Command, frozen=True, tag=9):
     """Delete a subscription and its parked events. If `of_type` is set, the subscription must have that type."""
 
     store: str
@@ -274,7 +293,7 @@ class Parked(_Logged, frozen=True):
     replaying: bool = False
 
 
-class Settle(_Logged, frozen=True, tag=10):
+class Settle(_Command, frozen=True, tag=10):
     """Record a batch of acknowledged, skipped and parked events of a subscription.
 
     - `checkpoint` is the new checkpoint, and `settled` lists the finished positions beyond it.
@@ -293,7 +312,7 @@ class Settle(_Logged, frozen=True, tag=10):
     attempts: list[tuple[int, int]] = []
 
 
-class ReplayParked(_Logged, frozen=True, tag=11):
+class ReplayParked(_Command, frozen=True, tag=11):
     """Mark the parked events at `positions` for redelivery."""
 
     store: str
@@ -302,7 +321,7 @@ class ReplayParked(_Logged, frozen=True, tag=11):
     positions: list[int]
 
 
-class ResetSubscription(_Logged, frozen=True, tag=12):
+class ResetSubscription(_Command, frozen=True, tag=12):
     """Move a subscription to a position or to either end of the store, and drop parked events after that point."""
 
     store: str
@@ -311,8 +330,10 @@ class ResetSubscription(_Logged, frozen=True, tag=12):
     created_us: int | None = None
 
 
-class ReportProjection(_Logged, frozen=True, tag=31):
-    """Create or move the subscription that mirrors a projection's tables. Requires feature level 9."""
+class ReportProjection(_Command, frozen=True, tag=31):
+    """Create or move the subscription that mirrors a projection's tables."""
+
+    level: ClassVar[int] = 9
 
     store: str
     name: str
@@ -320,8 +341,10 @@ class ReportProjection(_Logged, frozen=True, tag=31):
     position: int
 
 
-class ChangeTokens(_Logged, frozen=True, tag=13):
-    """Add the access tokens in `made` and revoke the ids in `revoked`, on all nodes. Needs feature level 2."""
+class ChangeTokens(_Command, frozen=True, tag=13):
+    """Add the access tokens in `made` and revoke the ids in `revoked`, on all nodes."""
+
+    level: ClassVar[int] = 2
 
     made: list[Token]
     revoked: list[str]
@@ -336,8 +359,10 @@ CatalogCommand = CreateStore | DropStore | ChangeTokens
 """The commands that change the catalogue (the list of stores, and the tokens) instead of a store's content."""
 
 
-class ExtendLeases(_Logged, frozen=True, tag=15):
-    """Record the positions whose leases were extended, so that the next leader honours them. Needs feature level 2."""
+class ExtendLeases(_Command, frozen=True, tag=15):
+    """Record the positions whose leases were extended, so that the next leader honours them."""
+
+    level: ClassVar[int] = 2
 
     store: str
     name: str
@@ -345,11 +370,13 @@ class ExtendLeases(_Logged, frozen=True, tag=15):
     positions: list[int]
 
 
-class CutStream(_Logged, frozen=True, tag=16):
-    """Remove the events of a stream before `before_version` (exclusive). Requires feature level 2.
+class CutStream(_Command, frozen=True, tag=16):
+    """Remove the events of a stream before `before_version` (exclusive).
 
     `removed` summarises the removed events, so that append conditions can still be checked against them.
     """
+
+    level: ClassVar[int] = 2
 
     store: str
     stream_id: str
@@ -376,11 +403,13 @@ class RollUpRow(_Logged, frozen=True):
 
 
 class RollUpAndCut(CutStream, frozen=True, tag=25):
-    """Cut a stream, delete its roll-ups in `dropped` and store `rows`, all or nothing. Requires feature level 4.
+    """Cut a stream, delete its roll-ups in `dropped` and store `rows`, all or nothing.
 
     `first_version`, `removals` and `roll_up_ms` are the stream's first readable version, `StoreState.roll_up_removals`
     and the stream's interval, from before the sender read the events and rows. If one differs, the command is refused.
     """
+
+    level: ClassVar[int] = 4
 
     first_version: int
     removals: int
@@ -390,14 +419,18 @@ class RollUpAndCut(CutStream, frozen=True, tag=25):
 
 
 class CutSkippingRollUps(CutStream, frozen=True, tag=26):
-    """Cut a stream without rolling it up, even if a policy demands that. Requires feature level 4."""
+    """Cut a stream without rolling it up, even if a policy demands that."""
+
+    level: ClassVar[int] = 4
 
 
-class RemoveRollUps(_Logged, frozen=True, tag=27):
+class RemoveRollUps(_Command, frozen=True, tag=27):
     """Delete a stream's roll-ups in `dropped`, and store `rows`, which are what remains of partly removed ones.
 
-    `first_version` and `removals` are as in `RollUpAndCut`. Requires feature level 4.
+    `first_version` and `removals` are as in `RollUpAndCut`.
     """
+
+    level: ClassVar[int] = 4
 
     store: str
     stream_id: str
@@ -407,35 +440,43 @@ class RemoveRollUps(_Logged, frozen=True, tag=27):
     rows: list[RollUpRow] = []
 
 
-class CorrectTimes(_Logged, frozen=True, tag=17):
-    """Add or remove a correction of event times. Requires feature level 2.
+class CorrectTimes(_Command, frozen=True, tag=17):
+    """Add or remove a correction of event times.
 
     To add a correction, pass it as `new`. To remove a correction, pass its id as `back`.
     """
+
+    level: ClassVar[int] = 2
 
     store: str
     new: Correction | None = None
     back: str | None = None
 
 
-class SetRetention(_Logged, frozen=True, tag=20):
-    """Add a retention policy, or replace the existing policy with the same name. Requires feature level 2."""
+class SetRetention(_Command, frozen=True, tag=20):
+    """Add a retention policy, or replace the existing policy with the same name."""
+
+    level: ClassVar[int] = 2
 
     store: str
     policy: RetentionPolicy
 
 
 class SetArchivingRetention(SetRetention, frozen=True, tag=24):
-    """A `SetRetention` whose policy names an archive. Requires feature level 3."""
+    """A `SetRetention` whose policy names an archive."""
+
+    level: ClassVar[int] = 3
 
     policy: ArchivingPolicy
 
 
 class SetRollingRetention(SetArchivingRetention, frozen=True, tag=28):
-    """A `SetRetention` that also sets the interval of the policy's roll-ups, or ends them with 0. Requires level 4.
+    """A `SetRetention` that also sets the interval of the policy's roll-ups, or ends them with 0.
 
     The other commands that set a policy leave its roll-ups as they are.
     """
+
+    level: ClassVar[int] = 4
 
     roll_up_ms: int
 
@@ -450,8 +491,10 @@ def retention_command(store: str, policy: RetentionPolicy, roll_up_ms: int | Non
     return SetRetention(store, policy)
 
 
-class RemoveRetention(_Logged, frozen=True, tag=21):
-    """Remove a retention policy. From feature level 2 on."""
+class RemoveRetention(_Command, frozen=True, tag=21):
+    """Remove a retention policy."""
+
+    level: ClassVar[int] = 2
 
     store: str
     name: str

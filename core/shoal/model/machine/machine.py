@@ -53,15 +53,7 @@ from shoal.model.machine.commands import (
 from shoal.model.machine.deleted_ids import cut, delete
 from shoal.model.machine.duplicates import all_skipped, duplicate_of, with_skipped, without_known
 from shoal.model.machine.expected_version import actual_version, check_expected_version
-from shoal.model.machine.feature_levels import (
-    DELETED_IDS_REFUSED,
-    IMPORTS,
-    LATEST_LEVEL,
-    PROJECTIONS_REPORT,
-    ROLL_UPS,
-    SUBSCRIPTIONS_RECREATED,
-    require_level,
-)
+from shoal.model.machine.feature_levels import DELETED_IDS_REFUSED, IMPORTS, LATEST_LEVEL, require_level
 from shoal.model.machine.head import Head, require_live, successive_heads
 from shoal.model.machine.imports import begun, imported, unknown_events
 from shoal.model.machine.outdated import Outdated
@@ -275,6 +267,11 @@ class Decision(msgspec.Struct, frozen=True, gc=False):
 
 
 _NOTHING = Decision(None, None)
+_REFUSED_IF_EARLY = (
+    *(RollUpAndCut, RemoveRollUps, SetRollingRetention),
+    *(ImportEvents, ReportProjection, RecreateSubscription),
+)
+"""Old journals may have these commands before their level. They were refused then, so a replay must refuse them too."""
 
 
 def decide(
@@ -287,15 +284,16 @@ def decide(
     level: int = LATEST_LEVEL,
 ) -> Decision:
     """Compute a command's effect at feature level `level`, and update `state`. Raises ShoalError to refuse it."""
+    if isinstance(command, _REFUSED_IF_EARLY):
+        require_level(level, command.level)
     if isinstance(command, AppendAndSave):
         return _append_and_save(state, view, command, clock_us, reading_us)
     if isinstance(command, ImportEvents):
-        require_level(level, IMPORTS, "this import")
         return _import(state, view, command, clock_us, reading_us)
     if isinstance(command, Append):
         return _append(state, view, command, clock_us, reading_us, level)
     if isinstance(command, CutStream | RemoveRollUps | PolicyCommand):
-        return _retain(state, view, command, clock_us, level)
+        return _retain(state, view, command, clock_us)
     match command:
         case DeleteStream():
             decision = _delete(state, view, command, clock_us, level)
@@ -306,10 +304,6 @@ def decide(
         case CorrectTimes():
             decision = _correct(state, command)
         case _:
-            if isinstance(command, ReportProjection):
-                require_level(level, PROJECTIONS_REPORT, "a report of a projection")
-            elif isinstance(command, RecreateSubscription):
-                require_level(level, SUBSCRIPTIONS_RECREATED, "replacing a subscription")
             decision = Decision(*decide_subscription(state, view, command, clock_us))
     return decision
 
@@ -591,15 +585,9 @@ def _delete(state: StoreState, view: View, command: DeleteStream, clock_us: int,
 
 
 def _retain(
-    state: StoreState,
-    view: View,
-    command: CutStream | RemoveRollUps | PolicyCommand,
-    clock_us: int,
-    level: int,
+    state: StoreState, view: View, command: CutStream | RemoveRollUps | PolicyCommand, clock_us: int
 ) -> Decision:
     """Compute the effect of a command that removes old events or roll-ups, or changes the retention policies."""
-    if isinstance(command, RollUpAndCut | RemoveRollUps | SetRollingRetention):
-        require_level(level, ROLL_UPS, "a roll-up")
     if isinstance(command, CutStream):
         return _cut(state, view, command, clock_us)
     if isinstance(command, RemoveRollUps):

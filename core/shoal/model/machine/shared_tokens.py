@@ -14,8 +14,6 @@ from shoal.model.machine.commands import ChangeTokens
 from shoal.security.token_record import TokenRecord
 from shoal.security.tokens import Shared, Token
 
-SHARED_SINCE: Final = 2
-"""From this feature level on, nodes share their tokens. At earlier levels, each node has its own."""
 TOKENS_BYTES_MAX: Final = 256 * 1024
 """The maximum total size of the shared tokens, enough for about a thousand. All nodes must use the same limit."""
 REVOKED_MAX: Final = 2_048

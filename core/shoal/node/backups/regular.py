@@ -64,8 +64,8 @@ class _State(msgspec.Struct, frozen=True):
     # These are the time of the last remote backup, and the interval that its keeper has promised, or 0 if none has.
     remote_us: int = 0
     every_ms: int = 0
-    # This says that the promise was also recorded in the store, which old feature levels do not allow. If such a
-    # promise is gone from the store, it has been withdrawn, perhaps through another member.
+    # This says that the promise was also recorded in the store. If such a promise is gone from the store, it has been
+    # withdrawn, perhaps through another member.
     is_recorded: bool = False
 
 
@@ -246,8 +246,8 @@ class RegularBackups(Job):
         every_ms = round(self._config.backup_every * 1_000) if self._config.backup_dir else 0
         # A missing leader and damage have their own findings, and `_watch` tries again.
         with suppress(ShoalError):
-            # `set` returns False if there is no store yet, or the feature level is too low. That calls for another
-            # attempt only if there is something to promise.
+            # `set` returns False if there is no store yet. That calls for another attempt only if there is something
+            # to promise.
             return await self._promises.set(every_ms, is_remote=False) or not every_ms
         return False
 

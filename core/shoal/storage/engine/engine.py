@@ -67,6 +67,8 @@ LEAST_STEP = 32
 CHECKPOINT_BYTES = 16 * 1024 * 1024
 CHECKED_BYTES = 16 * 1024 * 1024
 """Every page of a database file is checked at each start if the file is no larger than this."""
+MIGRATION_BYTES = 1024 * 1024
+"""The free disk space that a new feature level requires for each store. All migrations take a fifth of it."""
 INDEXING_FREE_BYTES = 64 * 1024 * 1024
 """The free disk space required for adding older events to an index, so that indexing never fills the disk."""
 
@@ -381,18 +383,25 @@ class Engine:
         self._applied(entries[-1].index, entries[-1].term)
         self.bytes_pending += sum(entry.size for entry in entries)
 
+    def has_room_for_level(self, level: int) -> bool:
+        """Return whether the disks have the space that `raise_file_level` needs. The catalogue needs next to none."""
+        needed = MIGRATION_BYTES * len(self.stores)
+        return level <= self.file_level or all(self._free_bytes(each) >= needed for each in self.databases())
+
     def raise_file_level(self, level: int) -> None:
         """Durably mark the database files with feature level `level`, so that older releases refuse to open them.
 
-        An older release would apply new entries by the old rules and diverge. The catalogue is marked first, so that
-        the next start can finish the job after a power cut.
+        An older release would apply new entries by the old rules and diverge. The catalogue is marked last. If the
+        migration of a store fails, the next start therefore does not depend on it.
         """
         if level <= self.file_level:
             return
         self.commit()
-        self.catalog.migrate_durably(SCHEMAS[level].catalog)
-        for store in self.stores.values():
+        for name, store in self.stores.items():
+            self._in_use = name
             store.db.migrate_durably(SCHEMAS[level].store)
+        self._in_use = ""
+        self.catalog.migrate_durably(SCHEMAS[level].catalog)
         self.file_level = level
         self.indexing = any(has_backlog(store.db.connection) for store in self.stores.values())
 

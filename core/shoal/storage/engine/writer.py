@@ -162,7 +162,7 @@ class Writer:
     async def raise_file_level(self, level: int) -> None:
         """Durably record in the database files that opening them needs feature level `level`.
 
-        Raises DiskFull, or StorageError after a database failure.
+        Raises DiskFull, DatabaseCorrupt, or StorageError after a database failure.
         """
         await run_job(self._worker, partial(self._raise_file_level, level))
 
@@ -227,11 +227,17 @@ class Writer:
         return self._unless_broken(job)
 
     def _raise_file_level(self, level: int) -> None:
+        engine = self._engine
         self._commit()
-        self._guarded(partial(self._engine.raise_file_level, level))
-        # `_guarded` recovers from a full disk without repeating the job, so only the level shows whether it worked.
-        if self._unless_broken(lambda: self._engine.file_level) != level:
-            raise DiskFull("the disk has no space to upgrade the databases: free some space, then try again")
+        # A migration could spread damage, or take the last free space from a node that can still run.
+        if not engine.damage and engine.has_room_for_level(level):
+            self._guarded(partial(engine.raise_file_level, level))
+        # `_guarded` recovers from a full disk and from damage without repeating the job, so only the level shows
+        # whether it worked.
+        if self._unless_broken(lambda: engine.file_level) < level:
+            if engine.damage:
+                raise DatabaseCorrupt("damaged data cannot be upgraded: `shoal status` says how to repair it")
+            raise DiskFull("the disk has no space to upgrade the databases: free some space")
 
     def _read(self, job: Callable[[], object]) -> object:
         """Flush the buffered rows, then run the read `job`. If the flush fills the disk, recover before reading."""

@@ -8,6 +8,7 @@ level requires.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import closing
 from typing import Final, NamedTuple
 
 import apsw
@@ -251,6 +252,13 @@ def schema_of(connection: apsw.Connection) -> int:
     This uses `execute()` because apsw caches its statements, but not those of `pragma()`.
     """
     return int(connection.execute("PRAGMA user_version").get)
+
+
+def columns_at(schema: int) -> dict[str, int]:
+    """Return the number of columns of each table that a store's file has after `schema` migrations."""
+    with closing(apsw.Connection(":memory:")) as connection:
+        migrate(connection, STORE_MIGRATIONS, "memory", schema)
+        return dict(connection.execute("SELECT name, ncol FROM pragma_table_list"))
 
 
 def level_of_catalog(schema: int) -> int:

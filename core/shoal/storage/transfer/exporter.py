@@ -25,7 +25,7 @@ from shoal.storage.series.roll_up_rows import KEPT, ROWS, OutgoingRollUps, livin
 from shoal.storage.tables import roll_ups_db
 from shoal.storage.tables.database import file_bytes, open_connection, read_meta, read_transaction, wal_bytes
 from shoal.storage.tables.hash_chain import row_digest
-from shoal.storage.tables.schema import RECHAINED, SALVAGED, SCHEMAS
+from shoal.storage.tables.schema import RECHAINED, SALVAGED, SCHEMAS, columns_at
 from shoal.storage.tables.verify_store import Findings, StoreVerifier, altered_events, are_indexed, unproven
 from shoal.storage.transfer.chunk_format import (
     CATALOG_STORE,
@@ -78,6 +78,8 @@ class Exporter:
         """The *mark* of that event, a digest of its row, by which a later transfer recognises it."""
         self._writer = ChunkWriter()
         self._manifest: Manifest | None = None
+        self._columns: dict[str, int] = {}
+        """The width of each table that the receiver makes for a store. A failed migration leaves files with more."""
         self._state: TransferState | None = None
         self._held_files: dict[tuple[str, int], Path] = {}
         self._first_roll_ups: dict[tuple[str, int], int] = {}
@@ -124,6 +126,7 @@ class Exporter:
             tuple(stores),
             configuration_index,
         )
+        self._columns = columns_at(self._manifest.schemas[1])
         return self._manifest
 
     def events(self) -> Iterator[bytes]:
@@ -252,7 +255,7 @@ class Exporter:
                 read_transaction(connection),
                 closing(connection.execute(sql, (after,))) as found,
             ):
-                read, rows = _packed(found)
+                read, rows = _packed(found, self._columns["event"])
                 if not read:
                     return
                 # `unproven` is a quick check of the hashes, and `altered_events` examines only what that leaves in
@@ -307,6 +310,8 @@ class Exporter:
         # These are keys of the table `meta`: this node's identity, and for a backup also the members and the tokens.
         left_out = (*IDENTITY_KEYS, *MEMBERS_KEYS) if self._anonymous else IDENTITY_KEYS
         for table in other_tables(connection):
+            if store != CATALOG_STORE and table not in self._columns:
+                continue
             digest = sha256()
             found = rows_of(connection, table, left_out)
             if table == ROWS:
@@ -411,14 +416,16 @@ def _without_secrets(row: tuple[Any, ...]) -> tuple[Any, ...]:
     return (*fields, row_digest(fields))
 
 
-def _packed(found: Iterable[tuple[Any, ...]]) -> tuple[list[tuple[Any, ...]], list[msgspec.Raw]]:
-    """Encode as many rows as fit in one chunk. Returns those rows and their encodings."""
+def _packed(
+    found: Iterable[tuple[Any, ...]], width: int | None = None
+) -> tuple[list[tuple[Any, ...]], list[msgspec.Raw]]:
+    """Encode as many rows as fit in one chunk, up to the column `width`. Returns the rows and the encodings."""
     rows: list[msgspec.Raw] = []
     size = 0
     read = []
     for row in found:
         read.append(row)
-        encoded = encode_row(row)
+        encoded = encode_row(row[:width])
         rows.append(msgspec.Raw(encoded))
         size += len(encoded)
         # The margin is for the chunk's header and other fields. The last row may still take it beyond `CHUNK_BYTES`.

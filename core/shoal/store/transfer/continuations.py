@@ -25,9 +25,7 @@ _ARCHIVES_FIRST: Final = (
     "Import its archives first, oldest first and into an empty stream, or pass --no-snapshot to import the events "
     "anyway"
 )
-_TO_MARK: Final = (
-    "At feature level 9, an admin for all streams can import such a stream into a store that lacks it"
-)
+_TO_MARK: Final = "An admin for all streams can import such a stream into a store that lacks it"
 
 
 class Fit(NamedTuple):

@@ -78,7 +78,7 @@ def provision(
     provisioner.written(records)
     warn_of_ignored_settings(manifest.release, [records])
     if new_credentials and records.provisioning.new_owner:
-        warn_of_remaining_access(manifest.release, records)
+        warn_of_remaining_access(records)
     if as_json:
         print_json(
             {

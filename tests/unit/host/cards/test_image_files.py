@@ -79,11 +79,11 @@ def test_a_disk_on_another_system_is_refused_with_the_way_through_imager(tmp_pat
 
 def test_a_broker_is_not_lost_in_silence() -> None:
     output = run("flash", "image", "card.img", "--provision", "barn.toml").output
-    assert "version 1 has no MQTT broker" in output
+    assert "version 1, whose shoal is older than 0.10" in output
     assert "barn:1883" in output
     assert "correct horse" not in output
     assert "would lose its MQTT broker" in run("provision", "card.img").output
-    assert "version 1 has no MQTT broker" in run("provision", "card.img", "barn.toml").output
+    assert "version 1, whose shoal is older than 0.10" in run("provision", "card.img", "barn.toml").output
 
 
 @pytest.mark.skipif(sys.platform != "linux" or not shutil.which("dd"), reason="install GNU coreutils")

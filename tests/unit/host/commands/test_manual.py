@@ -17,6 +17,7 @@ def shown(text, width=40):
 def test_all_pages_are_listed_in_reading_order():
     assert run("manual").stdout.splitlines()[1] == "start/quickstart\tQuick start"
     listed = [page["name"] for page in json.loads(run("manual", "--json").stdout)["pages"]]
+    assert listed.pop() == "changelog"
     assert sorted(listed) == sorted(f"{path.parent.name}/{path.stem}" for path in DIRECTORY.glob("*/*.md"))
 
 
@@ -25,6 +26,14 @@ def test_all_pages_are_listed_in_reading_order():
 )
 def test_a_page_is_found_as_people_name_it(typed):
     assert run("manual", typed).stdout.startswith("Backups and repair\n====")
+
+
+@pytest.mark.parametrize("typed", ["changelog", "CHANGELOG.md"])
+def test_the_changelog_is_a_page_that_links_to_the_others(typed):
+    text = run("manual", typed).stdout
+    assert text.startswith("Changelog\n====")
+    assert "[operate/upgrading]" in text
+    assert "[changelog]" in run("manual", "upgrading").stdout
 
 
 def test_a_name_without_a_folder_means_the_guide_before_the_reference():

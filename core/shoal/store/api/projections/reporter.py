@@ -15,7 +15,7 @@ from shoal.types import MAX_VERSION
 
 NEWS_EVERY_MS: Final = 1_000
 REPEAT_MS: Final = 60_000
-"""A repeated report makes up for a lost one, for a deleted subscription, and for a feature level that was too low."""
+"""A repeated report makes up for a lost one, and for a deleted subscription."""
 
 
 class Reporter:
