@@ -174,7 +174,7 @@ SETS: Final = (
     LongSet(
         "updates",
         1,
-        "4 rolling updates of a cluster from each release, and back",
+        "4 rolling updates of a cluster from the previous release, and back",
         ("tests/released/test_rolling_update.py",),
     ),
     *(

@@ -7,15 +7,12 @@ from functools import cache
 
 import pytest
 
-from shoal.model.machine.feature_levels import LATEST_LEVEL
 from tests.support.aged.checks import lead
 from tests.support.aged.cluster import Cluster
 from tests.support.aged.past import COMPACTED, COMPLETE, LEADER, age, upgrade
-from tests.support.released.build import NoHistory, build
-from tests.support.released.data import LEVELS
+from tests.support.released.nodes import previous_release
 
 KINDS = ("compacted", "complete", "upgraded")
-PREVIOUS_RELEASE = [commit for commit, level in LEVELS.items() if level < LATEST_LEVEL][-1]
 TIMEOUT_S = 400
 
 
@@ -32,21 +29,18 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.fixture(scope="session")
 def original(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Cluster]:
-    """Returns the stopped cluster of a kind. The kind `to-be-upgraded-COMMIT` still runs that release."""
+    """Returns the stopped cluster of a kind. The kind `to-be-upgraded` still runs the previous release."""
 
     @cache
     def of(kind: str) -> Cluster:
         home = tmp_path_factory.mktemp(kind)
         if kind == "upgraded":
-            cluster = of(f"to-be-upgraded-{PREVIOUS_RELEASE}").copy_to(home / "copy")
+            cluster = of("to-be-upgraded").copy_to(home / "copy")
             upgrade(cluster)
             return cluster
         if kind in KINDS:
             return age(home, COMPACTED if kind == "compacted" else COMPLETE, None)
-        try:
-            return age(home, COMPLETE, build(kind.rpartition("-")[2]))
-        except NoHistory as reason:
-            pytest.skip(str(reason))
+        return age(home, COMPLETE, previous_release())
 
     return of
 

@@ -4,17 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from shoal.model.machine.feature_levels import LATEST_LEVEL
 from tests.support.aged.checks import check, check_outsiders, lead, settle
 from tests.support.aged.past import install
-from tests.support.released.data import LEVELS
 
-EARLIER = tuple(f"to-be-upgraded-{commit}" for commit in reversed(LEVELS) if LEVELS[commit] >= 2)
-PREVIOUS = EARLIER[:1]
-OF_LOWER_LEVELS = tuple(kind for kind in EARLIER if LEVELS[kind.rpartition("-")[2]] < LATEST_LEVEL)
+pytestmark = pytest.mark.aged(kinds=("to-be-upgraded",))
 
 
-@pytest.mark.aged(kinds=EARLIER)
 @pytest.mark.soak(reason="about 45 s of CPU time on a slow machine")
 def test_a_rolling_update_is_taken_back_after_a_node_was_replaced(cluster):
     previous = cluster["board-4"].release
@@ -30,7 +25,6 @@ def test_a_rolling_update_is_taken_back_after_a_node_was_replaced(cluster):
     check_outsiders(cluster)
 
 
-@pytest.mark.aged(kinds=PREVIOUS)
 def test_a_node_of_the_new_release_is_added_while_the_previous_release_leads(cluster):
     install(cluster, None, "board-2")
     lead(cluster, "board-4")
@@ -39,14 +33,9 @@ def test_a_node_of_the_new_release_is_added_while_the_previous_release_leads(clu
     check_outsiders(cluster)
 
 
-@pytest.mark.aged(kinds=OF_LOWER_LEVELS)
-def test_an_update_is_confirmed_only_when_every_member_runs_it(cluster):
+def test_the_previous_release_starts_on_the_backup_from_before_the_confirmation(cluster):
     previous = cluster["board-4"].release
-    install(cluster, None, "board-2", "board-3")
-    for name in ("board-4", "board-2"):
-        lead(cluster, name)
-        assert "board-4" in cluster.refused("cluster confirm --yes")
-    install(cluster, None, "board-4")
+    install(cluster, None, "board-2", "board-3", "board-4")
     cluster.shoal("backup before-confirming.shoal")
     before = dict(cluster.events)
     assert "is at feature level" in cluster.shoal("cluster confirm --yes")

@@ -14,7 +14,7 @@ from shoal_host.bench.harness.bench import Bench, Sizes
 from shoal_host.bench.report import one_line
 from shoal_host.bench.scenarios import connectors, shop
 from shoal_host.bench.scenarios.footprint import build_large
-from tests.support.released import build as released
+from tests.support.released.nodes import previous_release
 
 TINY = Sizes(
     phases=2,
@@ -52,7 +52,7 @@ def bench(pytestconfig: pytest.Config) -> Iterator[Bench]:
     """A `Bench` whose directory is on a real disk. `tmp_path` may be a tmpfs, which has no disk write counters."""
     (build := pytestconfig.rootpath / "build").mkdir(exist_ok=True)
     with TemporaryDirectory(prefix="bench-", dir=build) as directory:
-        yield Bench(Path(directory), TINY, lambda _: None, build_large, released.build("b6116b1"))
+        yield Bench(Path(directory), TINY, lambda _: None, build_large, previous_release())
 
 
 @pytest.mark.parametrize("name", SCENARIOS)

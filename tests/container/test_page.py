@@ -13,9 +13,10 @@ from tests.container.engine import engine_in
 from tests.service.guests import commands
 from tests.support import ROOT
 from tests.support.processes.emulated_board import patiently
+from tests.support.released.data import PREVIOUS
 from tests.support.waiting import containing
 
-PAGE, DEPLOY, RELEASE = "operate/containers.md", "host_tools/deploy", "0ed3285"
+PAGE, DEPLOY, RELEASE = "operate/containers.md", "host_tools/deploy", PREVIOUS
 DATA = "/var/lib/shoal"
 
 

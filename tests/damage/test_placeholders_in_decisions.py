@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import csv
 import json
-import subprocess
-import sys
 from functools import partial
 from pathlib import Path
 
@@ -23,7 +21,6 @@ from shoal.adapters.eventsourcing.dcb import ShoalDCBRecorder
 from shoal.adapters.eventsourcing.layout import Layout
 from shoal.adapters.eventsourcing.recorders import ShoalProcessRecorder
 from shoal.errors import ConditionFailed, EventsLost, WrongExpectedVersion
-from shoal.model.machine.feature_levels import PLACEHOLDERS
 from shoal.store.api import Store
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, Condition, NewEvent, Query, QueryItem, StreamWrite
@@ -35,8 +32,6 @@ from tests.support.fixtures.cluster import in_process_cluster, voters
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.nodes import image, opened, small
 from tests.support.placeholders import time_at, with_gaps
-from tests.support.released.build import NoHistory, build, environ_of
-from tests.support.released.data import commits_below
 from tests.support.waiting import containing, equal_to, eventually
 
 ONE = NewEvent("t", {"n": {"$sum": 1}})
@@ -270,51 +265,6 @@ async def test_a_parquet_file_shows_the_gaps(data_dir: Path, tmp_path: Path) -> 
     table = await asyncio.to_thread(pq.read_table, file)
     assert table["$lost"].to_pylist() == [*MARKS, False, False]
     assert table["n"].to_pylist() == [*(None if lost else 1 for lost in MARKS), 1, None]
-
-
-RELEASED_CLIENT = """
-import asyncio, sys, shoal
-async def main():
-    async with shoal.connect(sys.argv[1]) as store:
-        print([(e.event_type, e.data, e.metadata) for e in await store.streams.read_by_tags(["x"])])
-        try:
-            await store.aggregate("s")
-        except shoal.ShoalError as error:
-            print(error)
-asyncio.run(main())
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("commit", commits_below(PLACEHOLDERS))
-async def test_a_release_decodes_placeholders_but_refuses_to_hold_them(
-    commit: str, data_dir: Path, tmp_path: Path
-) -> None:
-    try:
-        environ = environ_of(await asyncio.to_thread(build, commit))
-    except NoHistory as reason:
-        pytest.skip(str(reason))
-
-    def run(*arguments: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            [sys.executable, *arguments], env=environ, capture_output=True, text=True, check=False, timeout=60
-        )
-
-    async with running_node(data_dir) as node:
-        used = await asyncio.to_thread(run, "-c", RELEASED_CLIENT, node.url)
-        await command("export", str(tmp_path / "all.jsonl"), "--url", node.url)
-    assert used.stdout.startswith("[('$lost', {}, {}), ('$lost', {}, {})]\n"), used.stderr
-    assert "lost to damage" in used.stdout
-    opening = f"import asyncio, shoal.sync; shoal.sync.open('main', {str(data_dir)!r}).close()"
-    assert (
-        "understands levels up to" in (refusal := (await asyncio.to_thread(run, "-c", opening)).stderr)
-        or "later release" in refusal
-    )
-    if commit == "99698b2":
-        reading = (
-            f"from shoal.export_file import Reader; list(Reader(open({str(tmp_path / 'all.jsonl')!r}, 'rb')))"
-        )
-        assert "line 5 is not valid" in (await asyncio.to_thread(run, "-c", reading)).stderr
 
 
 async def test_the_eventsourcing_library_gets_an_error_at_a_gap_of_its_own(tmp_path: Path) -> None:

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -16,8 +14,7 @@ import pytest
 from tests.support.fixtures.cli import run
 from tests.support.processes.shoald import Shoald
 from tests.support.released import data as kept
-from tests.support.released.build import NoHistory, build, environ_of
-from tests.support.released.recording import SETTINGS, age, zero_the_page_with
+from tests.support.released.recording import SETTINGS, zero_the_page_with
 from tests.support.released.responses import ALL, Responses, everything, get_all, lost
 from tests.support.released.workload import DELETED, SETTINGS_PATHS
 
@@ -48,23 +45,8 @@ def test_the_report_lists_exactly_the_placeholders_and_the_settings_are_kept(
     commit: str, tmp_path: Path
 ) -> None:
     old, new = tmp_path / "old", tmp_path / "new"
-    try:
-        environ = environ_of(build(commit))
-    except NoHistory as reason:
-        pytest.skip(str(reason))
-    asyncio.run(age(kept.unpack(commit, kept.BOARD, old), environ))
-    create = [
-        sys.executable,
-        "-m",
-        "shoal_host.cli",
-        "tokens",
-        "create",
-        "--role",
-        "admin",
-        "--data-dir",
-        old,
-    ]
-    token = subprocess.run(create, env=environ, check=True, capture_output=True, text=True).stdout.strip()
+    kept.unpack(commit, kept.AGED, old)
+    token = kept.read(commit, "aged.json")["token"]
     before = asyncio.run(served(shutil.copytree(old, tmp_path / "intact"), token))
     zero_the_page_with(old, b'{"n": 50,')
     if commit in kept.commits_from(2):

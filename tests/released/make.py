@@ -8,6 +8,7 @@ It builds the release from git's history, and writes the folder `COMMIT` beside 
     exports.tar.xz            exports of that node in each lossless format; from feature level 3 on
     archive.tar.xz            the archive that the node wrote; from feature level 3 on
     input.tar.xz, input.json  a data directory with an input, and its definition; from feature level 3 on
+    aged.tar.xz, .json        the first node once its journal lacks the early events, and a token for it
     salvaged.tar.xz, .json    a data directory with placeholders, and the report of its salvage; from level 4 on
     backups.tar.xz, .json     a directory of backups of the first node, and what it restores; from level 5 on
     tokens.tar.xz, .json      a data directory with tokens, one of them, and their list; from level 5 on
@@ -18,11 +19,12 @@ It builds the release from git's history, and writes the folder `COMMIT` beside 
     projected.tar.xz          a data directory, and the tables and checkpoints of its projections; from 0.9.0 on
     log.tar.xz, log.json      a journal with every kind of command, their outcomes, and its expected HTTP responses
 
-From level 6 on, board.json and log.json also have the node's receipts.
+From level 6 on, board.json and log.json also have the node's receipts. Any other archive in such a folder has data that
+only this release stored in that way. The test that opens it says what it holds.
 
 Run it in the release's own checkout at release time, because the log is written with the release's modules. First
 add what the release introduced to `commands.py` and `workload.py`, and its level to `data.py`
-(all in tests/support/released).
+(all in tests/support/released). Only the last release keeps its offers.json, so delete that of the one before.
 """
 
 from __future__ import annotations

@@ -10,6 +10,7 @@ import aiohttp
 import pytest
 
 from shoal.model.machine.commands import Command
+from shoal.model.machine.feature_levels import LATEST_LEVEL, OLDEST_RUNNING
 from shoal.store.pipeline.state_digest import digest_of
 from tests.support.fixtures.nodes import opened, small
 from tests.support.processes.shoald import Shoald
@@ -66,6 +67,21 @@ def test_the_log_has_every_kind_of_command_that_was_released(commit: str, data_d
         "0ed3285": 27,
         "26e9a62": 27,
         "7fdfafe": 27,
+        "fb153c8": 30,
     }
     assert len(kinds) == counts[commit]
     assert kinds <= {kind.__name__ for kind in get_args(Command)}
+
+
+def test_each_command_needs_the_level_of_the_first_release_that_logged_it(tmp_path: Path) -> None:
+    """A command that no release has logged needs a level that the previous release refuses."""
+    first: dict[str, int] = {}
+    for commit, level in reversed(kept.LEVELS.items()):
+        first |= dict.fromkeys(command_kinds(kept.unpack(commit, kept.LOG, tmp_path / commit)), level)
+    unreleased = kept.LEVELS[kept.PREVIOUS] + 1
+    for kind in get_args(Command):
+        assert kind.level == first.get(kind.__name__, unreleased), kind
+
+
+def test_a_node_runs_at_the_level_of_the_previous_release_or_the_next() -> None:
+    assert OLDEST_RUNNING == kept.LEVELS[kept.PREVIOUS] >= LATEST_LEVEL - 1

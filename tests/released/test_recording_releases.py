@@ -12,7 +12,7 @@ from tests.support.released import data as kept
 from tests.support.released.log import command_kinds, decide_again
 from tests.support.released.recording import keep
 
-KEPT_BYTES = 150_000
+KEPT_BYTES = 210_000
 
 
 @pytest.mark.slow

@@ -47,7 +47,7 @@ STAY_IN_GATE = (
 )
 
 MIDDLE_RELEASES = [*LEVELS][1:-2]
-"""All but the first release and the last two. The last alone would not do, since it may have today's feature level."""
+"""All but the first release and the last two. The last alone would not do, since its level is never raised."""
 
 
 def tier_of(case: pytest.Item) -> str:

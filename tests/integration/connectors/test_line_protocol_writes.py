@@ -12,7 +12,6 @@ import pytest
 
 from shoal.features.connectors.influx import mistakes
 from shoal.features.connectors.influx.mistakes import Mistakes
-from shoal.node import feature_level
 from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.http_node import HttpNode, running_node
 from tests.support.fixtures.tokens import add, bearer
@@ -47,11 +46,10 @@ async def problems(node: HttpNode, **headers: str) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("level", "events_per_append"), [(2, 100), (4, 100), (4, 1), (4, 2)])
+@pytest.mark.parametrize("events_per_append", [100, 1, 2])
 async def test_a_value_that_returns_is_stored_and_a_repeated_request_is_not(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, level: int, events_per_append: int
+    tmp_path: Path, events_per_append: int
 ) -> None:
-    monkeypatch.setattr(feature_level, "LATEST_LEVEL", level)
     cases = {
         "A B A": "ABA",
         "ABA": "ABA",

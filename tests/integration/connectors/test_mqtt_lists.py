@@ -9,13 +9,9 @@ import pytest
 
 from shoal.errors import OutcomeUnknown
 from shoal.features.connectors.mqtt.packets import Message
-from tests.integration.cli.test_cluster import shoal
-from tests.integration.connectors.test_board_broker import json_when
 from tests.integration.connectors.test_mqtt import both_versions, broker, site  # noqa: F401 - fixtures
 from tests.integration.connectors.test_mqtt_bridges import leading
 from tests.integration.connectors.test_mqtt_reconnects import problems
-from tests.released.test_alarms_of_releases import built, released_node
-from tests.support.fixtures.http_node import running_node
 from tests.support.waiting import equal_to, eventually
 
 # ruff: noqa: F811 - the imported fixtures are arguments of the tests
@@ -132,33 +128,6 @@ async def test_the_streams_of_items_are_behind_their_input(site):
         await leader.hear(("gw", '[{"id": 1}, {}]'))
         for name in ("tag-1", "gw"):
             assert (await leader.uptime(name)).route == ("input home",)
-
-
-async def test_a_star_waits_for_the_update_and_stays_a_key_in_an_input_of_a_release(tmp_path, broker):
-    async def stream_for(payload):
-        before = await json_when(node, path, lambda found: found["status"]["state"] == "running")
-        await asyncio.to_thread(broker.publish, "gw", payload)
-        await json_when(
-            node, path, lambda found: found["status"]["transferred"] > before["status"]["transferred"]
-        )
-        return (await node.call("GET", "/v1/events")).json["events"][-1]["stream_id"]
-
-    path = "/v1/inputs/home"
-    template = "lab/{data.tags.*.id}"
-    command = ("input", "set", "home", broker.url, "--topic", "gw", "--stream-template", template)
-    definition = {"url": broker.url, "topics": ["gw"], "stream_template": template}
-    async with released_node(tmp_path, await asyncio.to_thread(built, "7fdfafe")) as node:
-        assert "needs feature level 9" in (await shoal(*command, "--url", node.url, code=2)).stderr
-        assert (await node.call("PUT", path, definition)).status == 200
-    async with running_node(tmp_path) as node:
-        assert "needs feature level 9" in (await node.call("PUT", path, definition)).json["detail"]
-        await shoal("cluster", "confirm", "--yes", "--url", node.url)
-    async with running_node(tmp_path) as node:
-        assert await stream_for('{"tags": {"*": {"id": "key"}}}') == "lab/key"
-        assert "set the input again" in (await shoal("input", "list", "--url", node.url)).stderr
-        assert "warning" not in (await shoal(*command, "--url", node.url)).stderr
-    async with running_node(tmp_path) as node:
-        assert await stream_for('{"tags": [{"id": "item"}]}') == "lab/item"
 
 
 async def test_unreadable_topics_get_remarks_that_displace_nothing_and_end(site):

@@ -14,7 +14,6 @@ from tests.integration.cli.test_cluster import shoal
 from tests.integration.connectors.test_board_broker import json_when
 from tests.integration.connectors.test_mqtt import broker, site  # noqa: F401 - fixtures
 from tests.integration.connectors.test_mqtt_bridges import leading
-from tests.released.test_alarms_of_releases import built, released_node
 from tests.support.fixtures.http_node import running_node
 from tests.support.waiting import equal_to, eventually
 
@@ -226,13 +225,3 @@ async def test_streams_that_fields_have_named_are_behind_their_input(site):
         }
         for name in ("radio-1", "radio-2", "events"):
             assert (await leader.uptime(name)).route == ("input home",)
-
-
-async def test_fields_in_a_template_wait_for_the_update_and_its_confirmation(tmp_path, broker):
-    radio = command("rtl_433", broker)
-    async with released_node(tmp_path, await asyncio.to_thread(built, "0ed3285")) as node:
-        assert "needs feature level 8" in (await shoal(*radio, "--url", node.url, code=2)).stderr
-    async with running_node(tmp_path) as node:
-        assert "needs feature level 8" in (await shoal(*radio, "--url", node.url, code=2)).stderr
-        await shoal("cluster", "confirm", "--yes", "--url", node.url)
-        await shoal(*radio, "--url", node.url)

@@ -4,23 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
 
-import shoal
 from shoal.errors import ConfigError, Unavailable
 from shoal.jetstream.client import CheckingClient
 from shoal.jetstream.credentials import UserKey
 from shoal.jetstream.durability import check_servers
 from shoal.jetstream.streams import ensure_streams
-from shoal.types import ANY_VERSION, NewEvent
 from shoal_host.local.cluster_layout import free_port, free_ports
 from shoal_host.local.nats_servers import NatsServer
 from tests.support.fixtures.cli import run
-from tests.support.processes.shoald import Shoald
-from tests.support.released.build import NoHistory, build, environ_of
 from tests.support.servers.jetstream_cluster import Replica, jetstream_cluster
 from tests.support.servers.nats import nats_servers
 from tests.support.servers.nats_connection import connected
@@ -213,28 +208,6 @@ async def test_guests_without_rights_cause_no_warning(
         if "admits" in guests:
             assert (await asyncio.to_thread(site.nats.servers[0].monitor, "/varz"))["total_connections"] <= 2
     assert await site.accounts_with_streams() == {"OWN"}
-
-
-async def test_a_rolling_upgrade_stays_on_the_log_of_guests(site: Site, tmp_path: Path) -> None:
-    try:
-        release = await asyncio.to_thread(build, "7f06faf")
-    except NoHistory as reason:
-        pytest.skip(str(reason))
-    settings = {
-        "SHOAL_MODE": "jetstream",
-        "SHOAL_NATS_SERVERS": site.urls[0],
-        "SHOAL_NATS_CREDENTIALS_FILE": str(site.file),
-    }
-    async with AsyncExitStack() as stack:
-        for number, code in enumerate((release, None, release)):
-            node = Shoald(tmp_path / f"n{number}", environ=environ_of(code) | settings)
-            stack.push_async_callback(node.close)
-            await node.start()
-            async with shoal.connect(node.url, timeout_ms=30_000) as store:
-                await store.streams.append("s", ANY_VERSION, [NewEvent("e", number)])
-                assert len(await store.streams.read("s")) == number + 1
-            assert ("as a guest of NATS" in node.log) == (code is None)
-    assert await site.accounts_with_streams() == {"GUESTS"}
 
 
 async def test_a_node_waits_for_the_link_of_the_guests_before_it_begins_a_log(

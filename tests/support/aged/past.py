@@ -72,8 +72,7 @@ def _use(cluster: Cluster) -> None:
         )
         cluster.checkpoint = store.subscriptions.get(SUBSCRIPTION).checkpoint
         assert cluster.checkpoint > 0
-    roll_up = " --roll-up 1h" if cluster.release is None else ""
-    cluster.shoal(f"retention set {POLICY} --max-count {KEPT_BY_RETENTION}{roll_up}")
+    cluster.shoal(f"retention set {POLICY} --max-count {KEPT_BY_RETENTION} --roll-up 1h")
     for key in [key for key in cluster.events if key[0] == POLICY][:-KEPT_BY_RETENTION]:
         del cluster.events[key]
 

@@ -1,4 +1,4 @@
-"""Builds earlier releases from git, and records their stored data and public interfaces.
+"""Builds the previous release from git, and records a release's stored data and public interface.
 
 The tests in `tests/released` use these recordings.
 """

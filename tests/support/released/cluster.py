@@ -10,11 +10,16 @@ from typing import Any
 
 import aiohttp
 
-from shoal_host.local.cluster_layout import free_ports, issue_identities
+from shoal.security.certificates import make_ca
+from shoal.security.identity import issue
+from shoal_host.local.cluster_layout import free_ports
 from tests.support.processes.shoald import Shoald
+from tests.support.released import data as kept
 from tests.support.released.build import environ_of
 from tests.support.waiting import containing, equal_to, eventually
 
+CLUSTER_ID = "released"
+"""As in the recordings."""
 NODE_COUNT = 3
 RESPONSE_TIMEOUT_S = 2.0
 TIMEOUT_S = 30.0
@@ -89,14 +94,19 @@ class Member:
         await eventually(post, equal_to(200))
 
 
-def make_members(directory: Path, count: int, *, begin_with: int, **settings: str) -> list[Member]:
+def make_members(
+    directory: Path, count: int, *, begin_with: int, prefix: str = "n", **settings: str
+) -> list[Member]:
     """Creates the members n1, n2 and so on, with TLS keys and each other's addresses. Blocks.
 
     `begin_with` is the number of members that bootstrap the cluster together. If it is 0, every member waits to be
     added to a cluster. `settings` are environment variables.
     """
-    names = [f"n{number + 1}" for number in range(count)]
-    keys = issue_identities(directory / "tls", names)
+    names = [f"{prefix}{number + 1}" for number in range(count)]
+    keys = {name: directory / "tls" / name for name in names}
+    authority = make_ca(CLUSTER_ID)
+    for name, place in keys.items():
+        issue(authority, name, place)
     ports = free_ports(2 * count)
     peers = {name: f"127.0.0.1:{port}" for name, port in zip(names, ports[count:], strict=True)}
     return [
@@ -129,6 +139,24 @@ async def cluster(directory: Path, release: Path | None, stores: str = "main") -
     )
     try:
         await asyncio.gather(*(member.start(release) for member in members))
+        await until_all_are_connected(members)
+        yield members
+    finally:
+        await asyncio.gather(*(member.node.close() for member in members))
+
+
+@asynccontextmanager
+async def grown_from(commit: str, directory: Path, release: Path) -> AsyncIterator[list[Member]]:
+    """Runs three nodes of `release`. The first has the recorded data of `commit`, whose level nobody has raised."""
+    members = await asyncio.to_thread(make_members, directory, NODE_COUNT, begin_with=0, prefix="board-")
+    first, *others = members
+    await asyncio.to_thread(kept.unpack, commit, kept.BOARD, first.node.data_dir)
+    try:
+        await first.start(release)
+        for member in others:
+            await member.run(release).launch()
+            await first.change("join", member.node_id)
+            await member.node.until_ready()
         await until_all_are_connected(members)
         yield members
     finally:

@@ -72,6 +72,7 @@ def keep(commit: str, release: Path | None) -> None:
         asyncio.run(_keep_forked(commit, environ, Path(folder)))
         asyncio.run(_keep_projected(commit, environ, Path(folder)))
         asyncio.run(_keep_log(commit, environ, Path(folder)))
+        _keep_aged(commit, environ, Path(folder))
         _keep_salvaged(commit, environ, Path(folder))
 
 
@@ -339,6 +340,15 @@ def zero_the_page_with(data_dir: Path, content: bytes) -> None:
     with database_of(data_dir).open("r+b") as file:
         file.seek(file.read().index(content) // PAGE_BYTES * PAGE_BYTES)
         file.write(bytes(PAGE_BYTES))
+
+
+def _keep_aged(commit: str, environ: Mapping[str, str], folder: Path) -> None:
+    """Records the first node with a token, once its early events are only in the databases."""
+    aged = kept.unpack(commit, kept.BOARD, folder / "aged")
+    asyncio.run(age(aged, environ))
+    token = _shoal(environ, "tokens", "create", "--role", "admin", "--data-dir", str(aged)).strip()
+    kept.pack(aged, commit, kept.AGED)
+    kept.write(commit, "aged.json", {"token": token})
 
 
 def _keep_salvaged(commit: str, environ: Mapping[str, str], folder: Path) -> None:

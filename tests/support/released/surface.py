@@ -9,12 +9,11 @@ arguments. A name that is not callable has the signature null.
 
 from __future__ import annotations
 
-import importlib.util
+import importlib
 import inspect
 import json
 import re
 from collections.abc import Iterator
-from contextlib import suppress
 from operator import attrgetter
 from types import ModuleType
 from typing import Any
@@ -26,11 +25,7 @@ from shoal.config import CONFIGURATION
 from shoal.http.openapi import document
 from shoal.types import Limits
 from shoal_host.group import main as commands
-
-try:
-    from tests.support.routes import ROUTES
-except ImportError:  # the releases before 0.4.0 have no list of features
-    from shoal.http.service import ROUTES
+from tests.support.routes import ROUTES
 
 MODULES = (
     *("shoal", "shoal.aggregator", "shoal.errors", "shoal.gateway", "shoal.store.api", "shoal.sync"),
@@ -83,17 +78,12 @@ def _python() -> Iterator[tuple[str, Signature]]:
 
 def public_objects() -> Iterator[tuple[str, Any]]:
     """Yields each public Python name that this release has, with its value."""
-    for name in filter(_exists, (*MODULES, *NAMES)):
+    for name in (*MODULES, *NAMES):
         module = importlib.import_module(name)
         listed = NAMES[name].split() if name in NAMES else getattr(module, "__all__", _own_names(module))
         for public in listed:
-            with suppress(AttributeError):  # An earlier release lacks the names that were added later.
-                yield f"{name}.{public}", attrgetter(public)(module)
-
-
-def _exists(module: str) -> bool:
-    parent = module.rpartition(".")[0]
-    return (not parent or _exists(parent)) and importlib.util.find_spec(module) is not None
+            if not inspect.ismodule(value := attrgetter(public)(module)):
+                yield f"{name}.{public}", value
 
 
 def _own_names(module: ModuleType) -> list[str]:
@@ -137,7 +127,7 @@ def _commands(path: str, command: click.Command) -> Iterator[tuple[str, Signatur
     For a parameter with fixed choices, also yields one item per choice, with None as the signature.
     """
     signature = []
-    for parameter in command.params:
+    for parameter in (each for each in command.params if not getattr(each, "hidden", False)):
         mark = "/" if isinstance(parameter, click.Argument) else "*"
         for option in [*parameter.opts, *parameter.secondary_opts]:
             signature.append(mark + option + ("" if parameter.required else "="))
@@ -148,7 +138,7 @@ def _commands(path: str, command: click.Command) -> Iterator[tuple[str, Signatur
         context = click.Context(command)
         for name in command.list_commands(context):
             found = command.get_command(context, name)
-            if found is not None:
+            if found is not None and not found.hidden:
                 yield from _commands(f"{path} {name}", found)
 
 
