@@ -13,7 +13,6 @@ import click
 from shoal import errors
 from shoal.config import CONFIGURATION, Key
 from shoal.http.protocol.problems import STATUS
-from shoal.model.machine.feature_levels import CHANGES
 from shoal.observe.metrics import METRICS, merged
 from shoal.server.features import FEATURES
 from shoal_host.group import COMMANDS
@@ -53,15 +52,6 @@ def configuration() -> str:
             f"| `{key.path}` | {shown(key)} | {f'`{key.option}`' if key.option else ''} | {key.doc} |"
             for key in CONFIGURATION
         ),
-    )
-
-
-def levels() -> str:
-    """What each feature level changes. Only `shoal cluster confirm` also says what the rule was before."""
-    return "\n".join(
-        f"## Level {level}\n\n" + "".join(f"- {change.partition(' Before, ')[0]}\n" for change in changes)
-        for level, changes in CHANGES.items()
-        if changes
     )
 
 
@@ -213,7 +203,6 @@ def _options(rows: Iterable[str]) -> str:
 
 SECTIONS: Final[dict[tuple[str, str], Callable[[], str]]] = {
     ("reference/configuration.md", "configuration"): configuration,
-    ("reference/feature-levels.md", "levels"): levels,
     ("reference/monitoring.md", "metrics"): metrics,
     ("reference/cards.md", "layout"): lambda: manual_table(card_layout()),
     ("reference/http.md", "errors"): problems,

@@ -40,8 +40,8 @@ def release_steps(version: str) -> Steps:
 
 
 def is_released(version: str) -> bool:
-    """Return whether the manual's table of releases gives this version a commit, which is known only afterwards."""
-    return f"| {version} | `" in (ROOT / "docs/reference/feature-levels.md").read_text("utf-8")
+    """Return whether the changelog gives this version a commit, which is known only afterwards."""
+    return f"\n## {version}\n\nCommit `" in (ROOT / "CHANGELOG.md").read_text("utf-8")
 
 
 def main() -> int:

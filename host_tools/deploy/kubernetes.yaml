@@ -1,5 +1,5 @@
 # Three nodes as a cluster: see docs/operate/containers.md.
-# If you have applied this file from release 0.6 or earlier, first follow docs/reference/feature-levels.md.
+# If you have applied this file from release 0.6 or earlier, first follow the steps of 0.7.0 in CHANGELOG.md.
 ---
 # The nodes discover each other through this service. DNS lists each pod before it is ready, because no pod
 # becomes ready until the cluster has formed.

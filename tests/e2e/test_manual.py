@@ -72,7 +72,7 @@ class Block(NamedTuple):
         return "\n".join(lines)
 
 
-PAGES = (ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md")))
+PAGES = (ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted(ROOT.glob("docs/**/*.md")))
 BLOCKS = [
     Block(page.stem, *found, page.parent.name)
     for page in PAGES

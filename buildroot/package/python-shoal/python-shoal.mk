@@ -12,7 +12,7 @@ PYTHON_SHOAL_LICENSE_FILES = LICENSE
 
 # A checkout may also hold data, keys and Buildroot's own output.
 PYTHON_SHOAL_OVERRIDE_SRCDIR_RSYNC_EXCLUSIONS = \
-	$(addprefix --include=/,core device docs host_tools nerves-like-image pyproject.toml README.md LICENSE) \
+	$(addprefix --include=/,core device docs host_tools nerves-like-image pyproject.toml README.md CHANGELOG.md LICENSE) \
 	--exclude='/*' --exclude=__pycache__
 
 define PYTHON_SHOAL_REMOVE_HOST_TOOLS

@@ -29,7 +29,7 @@ def look_up(typed: str) -> list[Page]:
 
     A page's name without a folder means the first such page in reading order.
     """
-    # Nodes of earlier releases cite a page by its path in the repository.
+    # People also name a page by its path in the repository.
     wanted = typed.lower().replace("\\", "/").partition("#")[0].removeprefix("docs/").removesuffix(".md")
     pages = page_names()
     explained = explanations()

@@ -12,19 +12,20 @@ from dataclasses import dataclass
 from markdown_it import MarkdownIt
 from markdown_it.tree import SyntaxTreeNode
 
-from shoal_host.manual.pages import Page
+from shoal_host.manual.pages import CHANGELOG, Page
 
 
 def plain_text(page: Page, width: int) -> str:
     """Return the page with its prose wrapped at `width` columns. Lines of code stay whole."""
     tree = SyntaxTreeNode(MarkdownIt("commonmark").enable("table").parse(page.text))
-    return _Layout(posixpath.dirname(page.name)).blocks(tree, width)
+    folder = "" if page.name == CHANGELOG else f"docs/{posixpath.dirname(page.name)}"
+    return _Layout(folder).blocks(tree, width)
 
 
 @dataclass
 class _Layout:
     folder: str
-    """The folder of the page, to which its links are relative."""
+    """The page's folder in the repository, to which its links are relative."""
 
     def blocks(self, parent: SyntaxTreeNode, width: int) -> str:
         # The only HTML in the manual is in the comments around generated parts.
@@ -78,7 +79,9 @@ class _Layout:
         if href.startswith("#"):
             return ""
         path = posixpath.normpath(posixpath.join(self.folder, href.partition("#")[0]))
-        return path.removeprefix("../") if path.startswith("../") else path.removesuffix(".md")
+        if path == "CHANGELOG.md":
+            return CHANGELOG
+        return path.removeprefix("docs/").removesuffix(".md") if path.startswith("docs/") else path
 
 
 def _table(rows: list[list[str]], width: int) -> str:
