@@ -13,8 +13,8 @@ import msgspec
 
 from shoal.client.problems import error_of
 from shoal.errors import Outcome, ShoalError, StreamNotFound, WrongExpectedVersion
-from shoal.testing.history import HistoryEvent, Kind, Operation
 from shoal_host.lab.cluster import LabNode
+from shoal_host.lab.history import HistoryEvent, Kind, Operation
 from shoal_host.lab.recorder import OperationRecord, Recorder
 
 T = TypeVar("T")

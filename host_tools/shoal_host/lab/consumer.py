@@ -7,8 +7,8 @@ import time
 from typing import Any, Final
 
 from shoal.errors import ShoalError, Unavailable
-from shoal.testing.history import DRAIN
 from shoal_host.lab.calls import Call, Caller, placed_event
+from shoal_host.lab.history import DRAIN
 
 _PATH: Final = "/subscriptions/lab"
 _DEFINITION: Final = {

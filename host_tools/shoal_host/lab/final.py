@@ -11,9 +11,9 @@ from urllib.parse import quote
 from shoal.config import DEFAULT_STORE
 from shoal.errors import Unavailable
 from shoal.model.machine.subscriptions import PROJECTION_PREFIX
-from shoal.testing.history import HistoryEvent
 from shoal_host.lab.calls import placed_event
 from shoal_host.lab.cluster import LabNode
+from shoal_host.lab.history import HistoryEvent
 from shoal_host.lab.recorder import Recorder, SubscriptionRecord, ViolationRecord
 from shoal_host.local.children import poll
 

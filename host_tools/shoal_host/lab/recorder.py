@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from shoal.errors import ConfigError
-from shoal.testing.history import HistoryEvent, Operation
+from shoal_host.lab.history import HistoryEvent, Operation
 from shoal_host.lab.rounds import LossRecord, RoundRecord
 
 

@@ -20,8 +20,8 @@ from typing import Any, Final
 import msgspec
 
 from shoal.base.text import counted
-from shoal.testing.history import History, Operation
-from shoal.testing.history_checks import check
+from shoal_host.lab.history import History, Operation
+from shoal_host.lab.history_checks import check
 from shoal_host.lab.recorder import (
     FaultRecord,
     FinalEventRecord,

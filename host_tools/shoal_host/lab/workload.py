@@ -17,11 +17,11 @@ from shoal.client import connect
 from shoal.config import DEFAULT_STORE
 from shoal.errors import ShoalError, StreamNotFound, WrongExpectedVersion
 from shoal.store.api import Store
-from shoal.testing.history import DRAIN, HistoryEvent, placed
 from shoal.types import ANY_VERSION, NO_STREAM, Consistency, NewEvent
 from shoal_host.lab.calls import Call, Caller, content_of, name_of, placed_event
 from shoal_host.lab.cluster import LabNode
 from shoal_host.lab.consumer import Consumer, drain
+from shoal_host.lab.history import DRAIN, HistoryEvent, placed
 from shoal_host.lab.recorder import Recorder
 
 TIMEOUT_S: Final = 2.0

@@ -28,9 +28,9 @@ from shoal.node.node import Node
 from shoal.raft.messages import Entry
 from shoal.storage.tables.deletions_db import DELETION_COLUMNS
 from shoal.store.common.ports import Proposed
-from shoal.testing.history import History, HistoryEvent
-from shoal.testing.history_checks import check
 from shoal.types import EventFilter
+from shoal_host.lab.history import History, HistoryEvent
+from shoal_host.lab.history_checks import check
 from tests.support.disk.power_cut import scratch_root
 from tests.support.fixtures.nodes import small
 from tests.support.simulation.node_sim_clients import (

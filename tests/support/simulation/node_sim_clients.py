@@ -21,8 +21,8 @@ from shoal.errors import (
     WrongExpectedVersion,
 )
 from shoal.node.node import Node
-from shoal.testing.history import HistoryEvent, Operation, placed
 from shoal.types import ANY_VERSION, NO_STREAM, Consistency, Delivered, Event, EventFilter, NewEvent
+from shoal_host.lab.history import HistoryEvent, Operation, placed
 from tests.support.simulation.sim_loop import SimLoop, SimProcess
 from tests.support.simulation.sim_network import SimNetwork
 from tests.support.simulation.sim_node import SimNode

@@ -9,10 +9,10 @@ import aiohttp
 import pytest
 
 from shoal.client.append_channel import AppendChannel
-from shoal.testing.history import CONFLICT, History
-from shoal.testing.history_checks import check
 from shoal_host.lab.calls import content_of
 from shoal_host.lab.final import read_final
+from shoal_host.lab.history import CONFLICT, History
+from shoal_host.lab.history_checks import check
 from shoal_host.lab.proxy import Direction, Proxy
 from shoal_host.lab.recorder import OperationRecord
 from shoal_host.lab.workload import Workload

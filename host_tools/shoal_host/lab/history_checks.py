@@ -20,8 +20,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from shoal.testing.history import DRAIN, History, HistoryEvent, Operation
 from shoal.types import ANY_VERSION, NO_STREAM, STREAM_EXISTS
+from shoal_host.lab.history import DRAIN, History, HistoryEvent, Operation
 
 _MAX_VIOLATIONS: Final = 20
 """The most violations that one checker reports. A single bug may cause thousands."""

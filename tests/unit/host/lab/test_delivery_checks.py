@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from shoal.testing.history import DRAIN, History, Operation
-from shoal.testing.history_checks import check_deliveries
+from shoal_host.lab.history import DRAIN, History, Operation
+from shoal_host.lab.history_checks import check_deliveries
 from tests.support.fixtures.histories import append, stored
 
 EVENTS = [("e0", 0, 1), ("e1", 1, 2), ("e2", 2, 3)]

@@ -7,8 +7,8 @@ import time
 import msgspec
 import pytest
 
-from shoal.testing.history import History, HistoryEvent, Operation, placed
-from shoal.testing.history_checks import (
+from shoal_host.lab.history import History, HistoryEvent, Operation, placed
+from shoal_host.lab.history_checks import (
     check,
     check_expected,
     check_kept,

@@ -12,8 +12,8 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from shoal.testing.history import History
-from shoal.testing.history_checks import check
+from shoal_host.lab.history import History
+from shoal_host.lab.history_checks import check
 from tests.support.fixtures.histories import TrueStore
 
 
