@@ -17,7 +17,6 @@ from shoal.observe.metrics import METRICS, merged
 from shoal.server.features import FEATURES
 from shoal_host.group import COMMANDS
 from shoal_host.group import main as cli
-from shoal_host.image.generated import manual_table
 from shoal_host.image.sources import card_layout
 from shoal_host.terminal.exits import ERROR, exit_code
 from tools import python_reference
@@ -53,6 +52,21 @@ def configuration() -> str:
             for key in CONFIGURATION
         ),
     )
+
+
+def card_table() -> str:
+    """Return the card's layout as a Markdown table."""
+    layout = card_layout()
+    rows = ["| name | partition | starts at | size | holds |", "| --- | --- | --- | --- | --- |"]
+    rows += [
+        f"| `{name}` | | {block.start_mib} MiB | {block.size_kib} KiB | {block.holds} |"
+        for name, block in layout.blocks.items()
+    ]
+    rows += [
+        f"| `{name}` | {part.number}, {part.filesystem} | {part.start_mib} MiB | {part.size_mib} MiB | {part.holds} |"
+        for name, part in layout.partitions.items()
+    ]
+    return "\n".join([*rows, ""])
 
 
 def metrics() -> str:
@@ -204,7 +218,7 @@ def _options(rows: Iterable[str]) -> str:
 SECTIONS: Final[dict[tuple[str, str], Callable[[], str]]] = {
     ("reference/configuration.md", "configuration"): configuration,
     ("reference/monitoring.md", "metrics"): metrics,
-    ("reference/cards.md", "layout"): lambda: manual_table(card_layout()),
+    ("reference/cards.md", "layout"): card_table,
     ("reference/http.md", "errors"): problems,
     ("reference/cli.md", "exit codes"): exit_codes,
     ("reference/cli.md", "shared options"): shared_options,

@@ -195,7 +195,7 @@ async def test_the_commands_say_what_discovery_has_found_and_refused(tmp_path, b
 async def test_the_time_to_gather_is_a_duration_with_a_limit(tmp_path):
     async with running_node(tmp_path) as node:
         command = f"input set home mqtt://127.0.0.1:{free_port()} --topic a --gather"
-        assert "at most 60s" in await shoal(node, f"{command} 2m", 2)
+        assert "at most 1 minute" in await shoal(node, f"{command} 2m", 2)
         await shoal(node, f"{command} 0.5s")
         assert "gathered for 0.5s" in await shoal(node, "input list")
         assert "gathered" not in await shoal(node, f"{command} off")

@@ -20,6 +20,7 @@ from shoal_host.image.card_image import assemble, read_extent, read_manifest
 from shoal_host.image.programs import run
 from shoal_host.image.sources import SOURCES, recipe
 from tests.support.fixtures.firmware import LAYOUT, RELEASE
+from tools.manual import card_table
 
 
 @st.composite
@@ -74,9 +75,7 @@ def test_all_generated_files_agree_with_the_table(layout: Layout) -> None:
         assert rauc[f"slot.rootfs.{index}"]["bootname"] == slot
         assert found[int(rauc[f"slot.rootfs.{index}"]["device"][-1])][0] == layout.root(slot).offset
         assert found[int(rauc[f"slot.boot.{index}"]["device"][-1])][0] == layout.boot(slot).offset
-    starts = [
-        int(row.split("|")[3].split()[0]) * MIB for row in generated.manual_table(layout).splitlines()[2:]
-    ]
+    starts = [int(row.split("|")[3].split()[0]) * MIB for row in card_table().splitlines()[2:]]
     assert starts == [area.offset for area in layout.areas.values()]
 
 

@@ -25,7 +25,6 @@ class InstantLog:
     leader = "memory"
     term = 1
     configuration = Configuration(feature_level=LATEST_LEVEL)
-    feature_level = LATEST_LEVEL
     serves = has_decided_all = True
     has_others = False
 
@@ -107,7 +106,3 @@ class NoSummaries:
 
     async def wait_built(self) -> None:
         """Return, because nothing is built."""
-
-    async def fields(self, *_: object) -> dict[str, Any]:
-        """Return no field indexes, so that each request builds its own."""
-        return {}

@@ -87,7 +87,7 @@ def _sequencer(
         loop=loop,
     )
     # The zeros are the index of the last log entry and the time of the last event, of which there are none yet.
-    sequencer.decider.begin_after(0, log.term, log.feature_level, 0)
+    sequencer.decider.begin_after(0, log.term, log.configuration.feature_level, 0)
     sequencer.decider.stores[name] = StoreMemory(StoreState(), greatest_uuid=b"")
     database.committed = lambda index, position: sequencer.committed(index, {name: position})
     return sequencer

@@ -25,7 +25,7 @@ def client_variables(provisioner: Provisioner, board: BoardRecords) -> dict[str,
     }
 
 
-def warn_of_ignored_settings(release: Release, _boards: Sequence[BoardRecords]) -> None:
+def warn_of_old_firmware(release: Release) -> None:
     """Warn if the card's firmware may ignore settings. `release` is the one that was flashed."""
     if is_too_old(release.feature_level):
         note(

@@ -104,19 +104,5 @@ def initramfs_script(layout: Layout, board: BoardModel) -> str:
     )
 
 
-def manual_table(layout: Layout) -> str:
-    """Return the card's layout as a Markdown table."""
-    rows = ["| name | partition | starts at | size | holds |", "| --- | --- | --- | --- | --- |"]
-    rows += [
-        f"| `{name}` | | {block.start_mib} MiB | {block.size_kib} KiB | {block.holds} |"
-        for name, block in layout.blocks.items()
-    ]
-    rows += [
-        f"| `{name}` | {part.number}, {part.filesystem} | {part.start_mib} MiB | {part.size_mib} MiB | {part.holds} |"
-        for name, part in layout.partitions.items()
-    ]
-    return "\n".join([*rows, ""])
-
-
 def _fill(template: str, **values: object) -> str:
     return re.sub(r"@([A-Z_]+)@", lambda name: str(values[name[1]]), (SOURCES / template).read_text("utf-8"))

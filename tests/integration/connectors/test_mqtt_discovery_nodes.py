@@ -8,10 +8,9 @@ import pytest
 
 from tests.integration.connectors.test_mqtt import broker  # noqa: F401 - a fixture
 from tests.integration.connectors.test_mqtt_discovery import described, short_waits, source  # noqa: F401 - fixtures
-from tests.released.test_alarms_of_releases import released_node
 from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.http_node import running_node
-from tests.support.released.build import NoHistory, build
+from tests.support.released.nodes import released_node
 from tests.support.waiting import eventually
 
 # ruff: noqa: F811 - the imported fixtures are arguments of the tests
@@ -88,13 +87,9 @@ async def test_the_next_leader_continues_with_what_was_discovered(tmp_path, monk
 
 
 async def test_the_input_of_a_release_gains_discovery_and_stores_each_message_once(tmp_path, broker):
-    try:
-        release = await asyncio.to_thread(build, "99698b2")
-    except NoHistory as reason:
-        pytest.skip(str(reason))
     descriptions = described("a", unit_of_meas="W"), described("b", unit_of_meas="V")
     await send(broker, *descriptions, ("a/state", "0"), ("b/state", "2"), retain=True)
-    async with released_node(tmp_path / "board", release) as node:
+    async with released_node(tmp_path / "board") as node:
         await set_input(node, url=broker.url, topics=["a/#"])
         await until_stored(node, 0)
         # This proves that packet id 1 is acknowledged, whose redelivery would be stored again.

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from shoal.errors import DiskFull, InvalidRequest
+from shoal.errors import DiskFull, InvalidRequest, Unavailable
 from shoal.model.machine.commands import CorrectTimes, CutSkippingRollUps, CutStream, retention_command
 from shoal.model.machine.feature_levels import ROLL_UPS
 from shoal.model.machine.machine import StoreState, decide
@@ -267,7 +267,7 @@ def test_the_digest_of_the_state_covers_roll_ups(state: dict) -> None:
 
 def test_roll_ups_are_refused_at_a_level_that_has_no_table_for_them() -> None:
     command = retention_command("main", RetentionPolicy("a", "a", max_count=1), HOUR_MS)
-    with pytest.raises(InvalidRequest, match="shoal cluster confirm"):
+    with pytest.raises(Unavailable, match="needs feature level 4"):
         decide(StoreState(), None, command, 0, 0, level=ROLL_UPS - 1)
 
 

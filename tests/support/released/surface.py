@@ -29,7 +29,7 @@ from tests.support.routes import ROUTES
 
 MODULES = (
     *("shoal", "shoal.aggregator", "shoal.errors", "shoal.gateway", "shoal.store.api", "shoal.sync"),
-    *("shoal.telemetry", "shoal.types", "shoal.testing", "shoal.clock"),
+    *("shoal.telemetry", "shoal.types", "shoal.clock"),
     *("shoal.accel.aggregate", "shoal.accel.filter", "shoal.accel.hash"),
     *("shoal.accel.archive", "shoal.accel.crypto", "shoal.accel.graph"),
     *("shoal.adapters.eventsourcing", "shoal.client", "shoal.projections"),

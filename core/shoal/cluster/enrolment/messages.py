@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -35,7 +35,6 @@ RETRYABLE: Final = "unavailable"
 """The `Denied.reason` which tells the applicant that it may retry."""
 _READ_BYTES: Final = 4096
 
-T = TypeVar("T")
 Stage = Literal["", "asking", "starting", "joined"]
 """How far an invited node has come. It is empty for a node with a join token."""
 

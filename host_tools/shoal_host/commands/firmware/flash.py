@@ -15,7 +15,7 @@ from shoal.base.amounts import format_size
 from shoal_host.arguments.options import ca_dir_option, json_option
 from shoal_host.cards.contents import Sectors, image_pieces
 from shoal_host.cards.disks import Disk, writable_disks
-from shoal_host.cards.next_steps import client_variables, print_next_steps, warn_of_ignored_settings
+from shoal_host.cards.next_steps import client_variables, print_next_steps, warn_of_old_firmware
 from shoal_host.cards.provisioner import BoardRecords, Provisioner
 from shoal_host.cards.settings_file import read_settings
 from shoal_host.cards.targets import examine, open_target, require_linux
@@ -102,7 +102,7 @@ def flash(
     provisioner = Provisioner(read_settings(file), file.parent, ca_dir)
     boards = provisioner.new_cards(provisioner.select(node_ids, len(paths)))
     cards = []
-    warn_of_ignored_settings(read_manifest(card_layout(), image).release, boards)
+    warn_of_old_firmware(read_manifest(card_layout(), image).release)
     for done, (path, board) in enumerate(zip(paths, boards, strict=True)):
         try:
             if path in paths[:done]:

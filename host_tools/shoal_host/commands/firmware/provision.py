@@ -14,7 +14,7 @@ from shoal_host.cards.contents import has_booted, partition_tables
 from shoal_host.cards.next_steps import (
     client_variables,
     print_next_steps,
-    warn_of_ignored_settings,
+    warn_of_old_firmware,
     warn_of_remaining_access,
 )
 from shoal_host.cards.provisioner import BoardRecords, Provisioner
@@ -76,7 +76,7 @@ def provision(
         for offset, content in records.pieces().items():
             write_verified(target, {offset: content})
     provisioner.written(records)
-    warn_of_ignored_settings(manifest.release, [records])
+    warn_of_old_firmware(manifest.release)
     if new_credentials and records.provisioning.new_owner:
         warn_of_remaining_access(records)
     if as_json:
