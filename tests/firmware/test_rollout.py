@@ -21,6 +21,7 @@ import shoal.sync
 from shoal import ANY_VERSION, NewEvent
 from shoal.errors import Unavailable
 from shoal.firmware.status import ServiceStatus
+from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.security.tokens import TokenFile
 from shoal_host.image.deltas import cache_delta_base
 from shoal_host.image.keys import create_keys
@@ -93,7 +94,10 @@ def fleet() -> Iterator[Fleet]:
 def bundles(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Path]]:
     directory, keys = tmp_path_factory.mktemp("bundles"), tmp_path_factory.mktemp("keys")
     create_keys(keys)
-    releases = {version: replace(RELEASE, version=version) for version in ("1", "2", "broken")}
+    releases = {
+        version: replace(RELEASE, version=version, feature_level=LATEST_LEVEL)
+        for version in ("1", "2", "broken")
+    }
     releases["other"] = replace(RELEASE, board="rpi4")
     made = {name: small_bundle(directory / f"{name}.raucb", keys, each) for name, each in releases.items()}
     with pytest.MonkeyPatch.context() as patch:

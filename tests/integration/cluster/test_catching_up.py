@@ -156,7 +156,7 @@ async def test_a_copy_outlasts_long_steps_and_shows_them(cluster, monkeypatch, c
 
     async def stays_at(text):
         def shown():
-            return next_step(leader.node.view(), "n2", "", None, added=True).text
+            return next_step(cluster_view(**leader.node.view()), "n2", "", None, added=True).text
 
         await eventually(shown, equal_to(text))
         await asyncio.sleep(3)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -182,13 +183,12 @@ async def test_a_connection_ends_with_its_process_although_a_child_lives() -> No
     Otherwise the node would treat a consumer that has exited as merely slow.
     """
     ends: asyncio.Queue[None] = asyncio.Queue()
-    # The client opens two connections: one for /readyz, one for the member list.
-    both_asked = asyncio.Barrier(2)
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await reader.readuntil(b"\r\n\r\n")
-        await both_asked.wait()
-        writer.write(b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{}")
+        for _ in ("/v1/cluster", "/readyz"):
+            # The client keeps a connection open only if the response repeats the id of its request.
+            (echo,) = re.findall(rb"Shoal-Request-Id: \w+", await reader.readuntil(b"\r\n\r\n"))
+            writer.write(b"HTTP/1.1 200 OK\r\n%s\r\nContent-Length: 2\r\n\r\n{}" % echo)
         with suppress(ConnectionResetError):  # raised if the client exited without reading the response
             await reader.read()
         ends.put_nowait(None)
@@ -209,8 +209,7 @@ os._exit(0)
         os.close(waits)
         try:
             async with asyncio.timeout(15):
-                for _ in range(both_asked.parties):
-                    await ends.get()  # the connection must close while the forked child is still alive
+                await ends.get()  # the connection must close while the forked child is still alive
                 assert await process.wait() == 0
         finally:
             os.close(proceed)
