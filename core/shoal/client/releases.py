@@ -11,10 +11,8 @@ from contextvars import ContextVar
 from typing import Any, Final
 
 from shoal.errors import OutdatedNode
-from shoal.model.machine.feature_levels import OLDEST_RUNNING
+from shoal.model.machine.feature_levels import OLDEST_RELEASE, OLDEST_RUNNING
 
-OLDEST_RELEASE: Final = "0.10"
-"""The release that brought `OLDEST_RUNNING`."""
 _ANY_RELEASE: Final = ContextVar("any_release", default=False)
 
 
