@@ -123,7 +123,7 @@ async def transcript(node, store):
             try:
                 said.append(await store.streams.read_page(stream_id, **options))
             except ShoalError as error:
-                said.append((type(error), error.detail, error.facts, error.outcome, error.node_supports))
+                said.append((type(error), error.detail, error.facts, error.outcome))
     finally:
         telemetry.detach("reads")
     return said, traced, await counted() - before
