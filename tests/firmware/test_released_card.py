@@ -17,6 +17,7 @@ from shoal_host.qemu.cards import CARD_BYTES
 from tests.support.fixtures.firmware import LAYOUT
 from tests.support.processes.emulated_board import EmulatedBoard, patiently, shoal_command
 from tests.support.released.build import NoHistory, build, environ_of
+from tests.support.released.data import PREVIOUS
 
 # The settings use the legacy time zone name Asia/Calcutta. Debian 13 ships such names in a separate package.
 SETTINGS = """
@@ -64,7 +65,7 @@ def board(commit: str, tmp_path: Path) -> EmulatedBoard:
 
 @pytest.mark.boots
 @pytest.mark.timeout(1800)  # three boots and a full firmware update take 15 minutes on a busy machine
-@pytest.mark.parametrize("commit", ["fb153c8"])
+@pytest.mark.parametrize("commit", [PREVIOUS])
 def test_a_released_card_is_updated_and_goes_back_with_its_events_and_keys(
     board: EmulatedBoard, commit: str, image: Path, tmp_path: Path, figure
 ) -> None:

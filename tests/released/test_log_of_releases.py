@@ -9,8 +9,9 @@ from typing import get_args
 import aiohttp
 import pytest
 
+from shoal.base.oldest_release import OLDEST_RUNNING
 from shoal.model.machine.commands import Command
-from shoal.model.machine.feature_levels import LATEST_LEVEL, OLDEST_RUNNING
+from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.store.pipeline.state_digest import digest_of
 from tests.support.fixtures.nodes import opened, small
 from tests.support.processes.shoald import Shoald

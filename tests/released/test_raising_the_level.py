@@ -9,8 +9,8 @@ from typing import Any
 import apsw
 import pytest
 
+from shoal.base.oldest_release import OLDEST_RUNNING
 from shoal.errors import DatabaseCorrupt, DiskFull, Unavailable
-from shoal.model.machine.feature_levels import OLDEST_RUNNING
 from shoal.node import leadership
 from shoal.node.node import Dependencies, Node
 from shoal.storage.engine import engine

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Final
 
+from shoal.base.oldest_release import OLDEST_RELEASE, OLDEST_RUNNING
 from shoal.errors import OutdatedNode
-from shoal.model.machine.feature_levels import OLDEST_RELEASE, OLDEST_RUNNING
 
 _ANY_RELEASE: Final = ContextVar("any_release", default=False)
 

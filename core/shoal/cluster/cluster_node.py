@@ -31,6 +31,7 @@ import msgspec
 from shoal.base.address import split_address
 from shoal.base.clock import Clock
 from shoal.base.futures import BackgroundTasks
+from shoal.base.oldest_release import describe_too_old, is_too_old
 from shoal.cluster.announcement import announce
 from shoal.cluster.bootstrap_driver import BootstrapDriver
 from shoal.cluster.catch_up import CatchUp, CopyMessage
@@ -44,7 +45,7 @@ from shoal.cluster.stale_members import StaleMemberDetector
 from shoal.cluster.token_sync import TokenMessage, TokenSync
 from shoal.config import Config
 from shoal.errors import ConfigError, NoLeader, Unavailable
-from shoal.model.machine.feature_levels import LATEST_LEVEL, describe_too_old, is_too_old
+from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.node.forks import Forks
 from shoal.node.node import Dependencies, Node
 from shoal.node.others import Others

@@ -41,19 +41,18 @@ class Space(msgspec.Struct, frozen=True):
     """The usage of the memory available to the node, or of the disk that holds its data.
 
     `used_ratio` is `used_bytes / (used_bytes + available_bytes)`, as in `df`. Blocks that are reserved for root count
-    as neither used nor available. Nodes of earlier releases do not report `used_bytes`.
+    as neither used nor available.
     """
 
     total_bytes: int
     available_bytes: int
     used_ratio: float
     level: Level
-    used_bytes: int | None = None
+    used_bytes: int
 
     def used_percent(self) -> float:
         """Return the percentage of space used, without rounding."""
-        used = self.total_bytes - self.available_bytes if self.used_bytes is None else self.used_bytes
-        return 100 * _used_ratio(used, self.available_bytes)
+        return 100 * _used_ratio(self.used_bytes, self.available_bytes)
 
 
 class Temperature(msgspec.Struct, frozen=True):

@@ -18,9 +18,9 @@ from nats.aio.msg import Msg
 from nats.errors import Error as NatsError
 
 from shoal import telemetry
+from shoal.base.oldest_release import is_too_old
 from shoal.jetstream.connection import Connection
 from shoal.jetstream.tunnel import Segment, Signal, Tunnel
-from shoal.model.machine.feature_levels import is_too_old
 from shoal.model.time.shared_time import TimeMessage
 from shoal.node.shared_clock import SharedClock
 

@@ -12,6 +12,7 @@ from collections.abc import Container, Iterator
 from msgspec.structs import asdict
 
 from shoal.base.findings import Finding
+from shoal.base.oldest_release import describe_too_old, is_too_old
 from shoal.observe import fork_findings
 from shoal.observe.cluster_view import Cluster, ClusterMember
 from shoal.observe.released_texts import of_text
@@ -19,7 +20,7 @@ from shoal.observe.released_texts import of_text
 KINDS = {
     *("no-cluster", "no-quorum", "no-leader", "no-margin", "identity-conflict", "disk-full"),
     *("member-down", "member-removed", "member-learning", "member-behind"),
-    *("member-catching-up", "non-member"),
+    *("member-catching-up", "member-too-old", "non-member"),
 }
 """The kinds of `of_own_view`, except for that of a fork, which backups can prove too."""
 MAX_LAG_ENTRIES = 1_000
@@ -55,12 +56,19 @@ def is_down(member: ClusterMember) -> bool:
     return not (member.alive or (progress and progress.step == "check" and not progress.stalled))
 
 
+def is_refused(member: ClusterMember) -> bool:
+    """Return whether a member is kept out for its release."""
+    return not member.alive and is_too_old(member.latest_level)
+
+
 def unreachable(view: Cluster) -> list[ClusterMember]:
-    """Return the members that are down, without those that are only kept apart by a fork."""
+    """Return the members that are down, without those that are only kept out by a fork or for their release."""
     outside = view.forked
     is_outside = view.node_id in view.forked
     own_side = (each for each in view.members if (each.id in outside) == is_outside)
-    return [each for each in own_side if is_down(each) and each.id not in view.disputed]
+    return [
+        each for each in own_side if is_down(each) and not is_refused(each) and each.id not in view.disputed
+    ]
 
 
 def of_fork(view: Cluster) -> Iterator[Finding]:
@@ -136,8 +144,8 @@ def of_quorum(view: Cluster, responding: Container[str] = ()) -> Iterator[Findin
         yield Finding("no-leader", "critical", "there is no leader", remedy)
     elif quorum.margin == 0 and len(voting) > 1:
         what = "no node may fail now: after one more failure, nothing can be written"
-        cause = next((f"member-down {m.id}" for m in voting if is_down(m)), None)
-        cause = fork_findings.KIND if view.forked else cause
+        causes = (f"member-{'too-old' if is_refused(m) else 'down'} {m.id}" for m in voting if is_down(m))
+        cause = fork_findings.KIND if view.forked else next(causes, None)
         yield Finding("no-margin", "warning", what, _how_to_gain_a_voter(view)).due_to(cause)
 
 
@@ -162,6 +170,8 @@ def of_members(view: Cluster) -> Iterator[Finding]:
         if progress := of_progress(member):
             yield progress
             continue
+        if is_refused(member):
+            yield of_text("member-too-old", "warning", describe_too_old(name), name)
         if member.role == "learner" and member.alive:
             remedy = (
                 "wait: it votes when it has caught up. If it was added with --role learner, run shoal cluster promote "

@@ -20,7 +20,7 @@ _AGENT_PREFIXES: Final = ("agent on ", "shoal up, ", "inviting ")
 class ShownToken(msgspec.Struct, frozen=True):
     """An access token without its secret. Empty `streams` allow every stream.
 
-    `created_by` is the id of the token that created it over the network, from feature level 5.
+    `created_by` is the id of the token that created it over the network.
     """
 
     id: str

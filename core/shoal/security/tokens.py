@@ -52,8 +52,7 @@ class Token(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A stored token, which has a hash in place of the token's text.
 
     `streams` are wildcards on stream ids (`*` for any text, `?` for one character). An empty tuple allows every stream.
-    `created_by` is the id of the token that created this one over the network. It must stay unset below feature level
-    5, because earlier releases refuse the field.
+    `created_by` is the id of the token that created this one over the network.
     """
 
     id: str

@@ -38,6 +38,7 @@ import apsw
 import msgspec
 
 from shoal.base.findings import Finding
+from shoal.base.oldest_release import OLDEST_RUNNING
 from shoal.base.portable.files import open_file
 from shoal.base.portable.locks import lock, unlock
 from shoal.base.portable.machine import require_posix
@@ -52,7 +53,7 @@ from shoal.errors import (
     ShoalError,
     StorageError,
 )
-from shoal.model.machine.feature_levels import LATEST_LEVEL, OLDEST_RUNNING, require_supported
+from shoal.model.machine.feature_levels import LATEST_LEVEL, require_supported
 from shoal.observe.advice import advise
 from shoal.observe.incidents import Damaged
 from shoal.raft.log import level_at

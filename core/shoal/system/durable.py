@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from shoal.base.portable.files import DIRECTORY, open_file, sync_all, sync_entries
-from shoal.base.portable.locks import lock, unlock
+from shoal.base.portable.locks import holding, lock, unlock
 from shoal.base.portable.machine import IS_POSIX
 from shoal.system.ownership import UNSUPPORTED, give_to_owner, make_directories
 
@@ -43,7 +43,8 @@ def locked(directory: Path) -> Iterator[None]:
     """Hold an exclusive advisory lock for a directory, which is created if necessary. Raises OSError."""
     make_directories(directory)
     if not IS_POSIX:
-        yield from _holding_lock_file(directory / WINDOWS_LOCK)
+        with (directory / WINDOWS_LOCK).open("ab") as file, holding(file, wait=True):
+            yield
         return
     descriptor = open_file(directory, os.O_RDONLY | DIRECTORY)
     try:
@@ -52,18 +53,6 @@ def locked(directory: Path) -> Iterator[None]:
     finally:
         unlock(descriptor)
         os.close(descriptor)
-
-
-def _holding_lock_file(file: Path) -> Iterator[None]:
-    try:
-        file.touch(exist_ok=False)
-    except FileExistsError:
-        advice = "another command holds this lock. Wait for it, or remove the file if none is running"
-        raise OSError(errno.EBUSY, advice, str(file)) from None
-    try:
-        yield
-    finally:
-        file.unlink()
 
 
 def write_durably(path: Path, content: bytes, *, mode: int = 0o600) -> None:

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from typing import Final, NamedTuple
 
+from shoal.base.amounts import format_duration, parse_duration
 from shoal.errors import InvalidRequest
 from shoal.store.api import Store
 from shoal.store.common.pages import first_survivor
 from shoal.types import Direction, Event
-from shoal_host.arguments.amounts import DURATIONS_MS, duration_us
 from shoal_host.arguments.times import read_time
 from shoal_host.terminal.output import local_time
 
@@ -22,13 +23,12 @@ _PAGE_EVENTS: Final = 500
 
 def read_shift(text: str) -> int:
     """Parse a shift such as `-400d` or `+1h30m` into microseconds. Raises ValueError with examples of valid input."""
-    compact = text.replace(" ", "").lower()
-    shift_us = duration_us(compact[1:] if compact.startswith(("+", "-")) else compact)
-    if not shift_us:
-        raise ValueError(
-            f"{text!r} is not a shift: write -400d (the events happened 400 days earlier), +2h or -1d12h30m"
-        )
-    return -shift_us if compact.startswith("-") else shift_us
+    with suppress(ValueError):
+        if shift_us := parse_duration(text.replace(" ", "").lower(), signed=True):
+            return shift_us
+    raise ValueError(
+        f"{text!r} is not a shift: write -400d (the events happened 400 days earlier), +2h or -1d12h30m"
+    )
 
 
 def read_time_span(text: str) -> tuple[int, int]:
@@ -152,9 +152,4 @@ async def of_time(store: Store, since_us: int, until_us: int) -> EventRange:
 
 def shown_shift(shift_us: int) -> str:
     """Formats a shift as a user would type it."""
-    left = abs(shift_us)
-    text = ""
-    for unit in "dhms":
-        count, left = divmod(left, DURATIONS_MS[unit] * 1000)
-        text += f"{count}{unit}" if count else ""
-    return f"{'-' if shift_us < 0 else '+'}{text or f'{abs(shift_us)}us'}"
+    return ("+" if shift_us > 0 else "") + format_duration(shift_us, "us")

@@ -3,22 +3,12 @@
 from __future__ import annotations
 
 import re
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 import click
 
 from shoal.base.amounts import UNITS_US, format_duration, parse_duration, parse_size
 from shoal.types import MAX_VERSION
-
-DURATIONS_MS: Final = {unit: UNITS_US[unit] // 1000 for unit in "dhms"}
-
-
-def duration_us(text: str) -> int | None:
-    """Parse a duration into microseconds. Return None if it is invalid."""
-    try:
-        return parse_duration(text)
-    except ValueError:
-        return None
 
 
 class Duration(click.ParamType[int]):
@@ -74,14 +64,6 @@ class Size(click.ParamType[int]):
         if not 1 <= size <= MAX_VERSION:
             self.fail(f"{value!r} is too small or too large", param, ctx)
         return size
-
-
-SIZES_BYTES: Final = None
-
-
-def Amount(*_: object) -> Size:  # noqa: N802 - `shoal import` calls it as a class
-    """Return the type of `--max-size`."""
-    return Size()
 
 
 class Age(NamedTuple):

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 import click
 
+from shoal.base.oldest_release import OLDEST_RELEASE, is_too_old
 from shoal.base.portable.streams import export_line
 from shoal.firmware.provisioning import MQTT_PORT, MQTT_USER, broker_host, broker_input_name
 from shoal.firmware.release import Release
-from shoal.model.machine.feature_levels import OLDEST_RELEASE, is_too_old
 from shoal_host.cards.provisioner import BoardRecords, Provisioner
 from shoal_host.terminal.exits import one_line
 from shoal_host.terminal.output import note

@@ -13,8 +13,9 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from shoal.base.clock import BUILD_EPOCH_US
+from shoal.base.oldest_release import OLDEST_RUNNING
 from shoal.firmware.release import Release, Selector
-from shoal.model.machine.feature_levels import LATEST_LEVEL, OLDEST_RUNNING
+from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.system.durable import locked
 from shoal_host.image.base_system import SITE_PACKAGES, make_base_system, make_boot
 from shoal_host.image.cache import cached

@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
+from shoal.base.oldest_release import OLDEST_RELEASE
 from shoal.firmware.device import DeviceStatus
 from shoal.firmware.update import Firmware
-from shoal.model.machine.feature_levels import OLDEST_RELEASE
 from shoal.observe.cluster_view import ClusterMember
 from shoal_host.image.overlay_record import dropped_files
 from shoal_host.ota.board import app_is_failing, update_of

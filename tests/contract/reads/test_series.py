@@ -141,7 +141,7 @@ async def test_sums_that_are_too_large_for_a_float_are_none(store):
 async def test_a_wrong_argument_is_refused_by_its_name(store):
     await record(store, [1, 2], step=timedelta(days=40))
     wrong = [
-        *(("every", each) for each in ("1y", "", "1m", 60, -HOUR, 0 * HOUR, timedelta(seconds=90))),
+        *(("every", each) for each in ("1x", "", "1m", 60, -HOUR, 0 * HOUR, timedelta(seconds=90))),
         *(("zone", each) for each in ("Mars/Olympus", "", 1, tzinfo())),
         *(("offset", each) for each in ("6", "", 6, timedelta(seconds=90))),
         *(("since", "yesterday"), ("until", 1_729_893_600), ("increase", "false")),

@@ -172,7 +172,7 @@ async def by_a_reader_of_some_streams(trial):
     return await trial.load(await trial.export(of=reader))
 
 
-async def at_level_8(trial):
+async def into_upgraded_data(trial):
     copy = await trial.start(await asyncio.to_thread(unpack, "26e9a62", BOARD, trial.path()), store="copy")
     return await trial.load(await trial.export(), "--create-store", into=copy)
 
@@ -208,7 +208,7 @@ WAYS = (
     ),
     *(by_pattern, by_type, since_a_time, after_a_position, increments, skipped_increment, later_over_earlier),
     *(archives_and_export, after_a_restore, after_a_fork, undoing_a_delete),
-    *(without_an_admin, by_a_reader_of_some_streams, at_level_8, restored),
+    *(without_an_admin, by_a_reader_of_some_streams, into_upgraded_data, restored),
 )
 
 

@@ -7,11 +7,12 @@ import asyncio
 import msgspec
 import pytest
 
+from shoal.base.oldest_release import OLDEST_RUNNING
 from shoal.cluster.cluster_node import ClusterNode
 from shoal.jetstream.service import JetStreamNode
-from shoal.model.machine.feature_levels import OLDEST_RUNNING
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.cluster import in_process_cluster
+from tests.support.fixtures.levels import held_at
 from tests.support.servers.jetstream_cluster import jetstream_cluster
 from tests.support.waiting import containing, equal_to, eventually
 
@@ -65,12 +66,14 @@ async def test_an_old_member_is_refused_until_it_is_upgraded(tmp_path, monkeypat
 
 async def test_a_member_among_old_ones_says_why_it_has_no_quorum(tmp_path, monkeypatch, old):
     async with in_process_cluster(tmp_path, monkeypatch) as cluster:
-        await cluster.grow()
-        await cluster.close()
+        with held_at(OLDEST_RUNNING - 1):
+            await cluster.grow()
+            await cluster.close()
         old.update(("n2", "n3"))
         alone, *_ = [await cluster.start(name) for name in ("n1", "n2", "n3")]
         await eventually(lambda: str(alone.node.why_unavailable()), containing(ADVICE.format("n2, n3")))
         assert ADVICE.format("n2, n3") in await status_of(alone.http.url)
+        assert alone.node.node.engine.file_level == OLDEST_RUNNING - 1, "its owner can still go back"
 
 
 async def test_an_old_node_neither_forms_a_cluster_nor_joins_one(tmp_path, monkeypatch, old):

@@ -187,7 +187,7 @@ async def test_a_range_with_wrong_times_is_found_and_corrected_and_the_correctio
         events = (await node.call("GET", "/v1/events")).json["events"]
         assert [event.get("clock_time", event["timestamp"]) for event in events] == [timestamp(now_us)] * 4
         shown = (await shoal()).stdout
-        assert f"correction {done['id']}: events 2 to 3 of store main by -400d" in shown
+        assert f"correction {done['id']}: events 2 to 3 of store main by -400 days" in shown
         assert "dated in the future" not in shown
         await shoal("--take-back", done["id"])
         assert (await node.call("GET", "/v1/corrections")).json["corrections"] == []

@@ -16,9 +16,9 @@ from random import Random
 
 from msgspec.structs import astuple
 
+from shoal.base.oldest_release import OLDEST_RUNNING
 from shoal.errors import StreamTombstoned
 from shoal.model.lost import LOST_STREAM, LOST_TYPE
-from shoal.model.machine.feature_levels import OLDEST_RUNNING
 from shoal.model.rows import CLOCK_US
 from shoal.node.node import Dependencies
 from shoal.salvage.report import Report, StoreReport, Versions

@@ -165,7 +165,9 @@ def missing(old: Offers, new: Offers) -> list[str]:
     found = []
     for name, signature in old.items():
         if name not in new:
-            found.append(f"{name} is gone")
+            owner = name.rpartition(".")[0]
+            if owner in new or owner not in old:  # The members of a class go with the class.
+                found.append(f"{name} is gone")
         elif signature is not None:
             later = new[name]
             problems = ["it cannot be called"] if later is None else _broken_calls(signature, later)

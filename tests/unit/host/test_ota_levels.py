@@ -9,10 +9,10 @@ import pytest
 from msgspec import to_builtins
 from msgspec.structs import replace
 
+from shoal.base.oldest_release import OLDEST_RUNNING
 from shoal.firmware.device import DeviceStatus
 from shoal.firmware.status import SystemStatus
 from shoal.firmware.update import Firmware, UpdateStatus
-from shoal.model.machine.feature_levels import OLDEST_RUNNING
 from shoal_host.commands.firmware import ota
 from shoal_host.ota.bundles import BundleFile
 from shoal_host.terminal.exits import USAGE

@@ -23,6 +23,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
+from shoal.base.amounts import format_duration
 from shoal.errors import ShoalError, StreamNotFound, StreamTombstoned
 from shoal.features.alarms.evaluation import (
     MAX_SUBJECTS,
@@ -39,7 +40,7 @@ from shoal.features.alarms.state import AlarmState
 from shoal.features.alarms.timeline import Reading, Timeline, age_ms, time_of
 from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.encoding.names import DEVICE_REPORTS
-from shoal.model.time.timestamps import EARLIEST_US, duration
+from shoal.model.time.timestamps import EARLIEST_US
 from shoal.types import NO_STREAM, Event
 
 PAUSE_FACTOR: Final = 20
@@ -218,9 +219,8 @@ class SilenceProbe(EventProbe[SilentCondition]):
         for source, (first, *others) in behind.items():
             self._inputs[source] = first
             who = await self._title(first) + (f" and {len(others):,} more have" if others else " has")
-            message = (
-                f"{who} had no {self._what} for {duration(self._for_ms)}, because {source} was disconnected"
-            )
+            length = format_duration(self._for_ms)
+            message = f"{who} had no {self._what} for {length}, because {source} was disconnected"
             self.evaluator.observe(Observation(source, holds=True, message=message, at_ms=now_ms))
         # A new leader does not know at once which streams are overdue, least of all without a clock.
         unsure_ms = SETTLE_MS + (self._for_ms if self._clock.wall().quality == "unknown" else 0)
@@ -311,7 +311,7 @@ class SilenceProbe(EventProbe[SilentCondition]):
         if self.evaluator.holds(subject):
             return
         name = short(subject) if version == NO_STREAM else await self._title(subject)
-        message = f"{name} has had no {self._what} for {duration(self._for_ms)}"
+        message = f"{name} has had no {self._what} for {format_duration(self._for_ms)}"
         self.evaluator.observe(
             Observation(subject, holds=True, message=message, at_ms=self._now_ms(), version=version)
         )

@@ -15,6 +15,7 @@ from hashlib import blake2b
 from heapq import nsmallest
 from typing import Final
 
+from shoal.base.amounts import format_duration
 from shoal.base.clock import WallReading
 from shoal.features.alarms.evaluation import MAX_SUBJECTS, Evaluator, short
 from shoal.features.alarms.fields import Blank, Found
@@ -27,7 +28,6 @@ from shoal.features.alarms.value_probe import ValueProbe
 from shoal.features.alarms.watched_sensors import Order
 from shoal.features.alarms.wording import Wording, shown_text
 from shoal.model.series.series import number_in
-from shoal.model.time.timestamps import duration
 from shoal.types import Event
 
 STORED_RUNS: Final = 2_000
@@ -147,7 +147,7 @@ class UnchangedProbe(ValueProbe):
 
     def _report(self, stream_id: str, *, is_past: bool) -> None:
         reading = self._latest[stream_id].reading
-        message = f"{reading.message}, and has not changed for {duration(self._for_ms)}"
+        message = f"{reading.message}, and has not changed for {format_duration(self._for_ms)}"
         super()._observe(
             stream_id, self._names[0], reading._replace(message=message), (0, 0), is_past=is_past
         )

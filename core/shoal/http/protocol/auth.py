@@ -290,7 +290,7 @@ def _predicates(patterns: tuple[str, ...]) -> tuple[Callable[[str], bool], ...]:
 
 class _ForwardedAccess(msgspec.Struct, frozen=True, array_like=True):
     patterns: tuple[str, ...]
-    token_id: str = ""  # earlier releases ignore it
+    token_id: str
 
 
 def encode_access(access: Access) -> str:

@@ -20,10 +20,9 @@ def may_have_sent(headers: Mapping[str, str]) -> bool:
     """Whether a request may be from an `EventSource`. `headers` must find names in lower case.
 
     An `EventSource` has no header of its own, so this recognises shoal's clients, which need the status to choose
-    another node. Releases before 0.6 send no request id, and differ only in the name of their HTTP library.
+    another node.
     """
-    is_shoal = REQUEST_ID.lower() in headers or "aiohttp/" in headers.get("user-agent", "")
-    return headers.get("accept") == SSE and not is_shoal
+    return headers.get("accept") == SSE and REQUEST_ID.lower() not in headers
 
 
 def end_block(problem: bytes) -> bytes:

@@ -38,7 +38,6 @@ _TIME_AND_ZONE: Final = re.compile(
     re.ASCII | re.IGNORECASE,
 )
 _ISO_ZONE: Final = re.compile(r"[Zz]?| ?[+-]\d\d(?::\d\d(?::\d\d)?|\d\d)", re.ASCII)
-_UNITS: Final = {"day": 86_400_000, "hour": 3_600_000, "minute": 60_000, "second": 1_000, "millisecond": 1}
 
 
 class Microseconds(int):
@@ -204,9 +203,3 @@ def beginning_of(selection: EventFilter) -> Span:
     if selection.until is not None:
         raise InvalidRequest("a live read has no end: leave out `until`", pointer="until")
     return span_of(selection) or ALWAYS
-
-
-def duration(ms: int) -> str:
-    """Format a duration in the largest unit that gives a whole number, such as `10 minutes`."""
-    unit, count = next((unit, ms // size) for unit, size in _UNITS.items() if ms % size == 0)
-    return f"{count} {unit}" if count == 1 else f"{count} {unit}s"

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 import msgspec
@@ -46,8 +46,6 @@ from shoal_host.commands.boards.invitations import invite, join
 from shoal_host.terminal.exits import UNAVAILABLE, exiting_with, one_line
 from shoal_host.terminal.output import note, print_json, print_result, print_table
 from shoal_host.terminal.prompts import ask_yes_no
-
-T = TypeVar("T")
 
 ADOPTED_WAIT_S: Final = 300
 _ADDRESS: Final = re.compile(r".+:[0-9]{1,5}")

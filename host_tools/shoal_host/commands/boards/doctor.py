@@ -14,6 +14,7 @@ import click
 import msgspec
 
 from shoal.base import timeouts
+from shoal.base.amounts import format_size
 from shoal.base.findings import Finding
 from shoal.base.transports import abort
 from shoal.errors import ConfigError, NotFound, OutdatedNode, ShoalError
@@ -280,7 +281,7 @@ def acceleration(info: dict[str, Any]) -> Check:
 
 def _disk(health: Health) -> Check:
     disk = health.disk
-    seen = f"{disk.available_bytes / 2**20:,.0f} MiB of {disk.total_bytes / 2**20:,.0f} are free"
+    seen = f"{format_size(disk.available_bytes)} of {format_size(disk.total_bytes)} are free"
     if (days := health.days_until_full) is not None:
         seen += f", enough for about {int(days):,} days" if days >= 2 else ", enough for less than two days"
     if disk.level == "ok":

@@ -13,7 +13,7 @@ from shoal.errors import Forbidden, NotFound, ShoalError
 from shoal.store.api import Store
 from shoal.store.transfer.export_file import FILE_BYTES, DamagedFile, Reader
 from shoal.store.transfer.importing import Import
-from shoal_host.arguments.amounts import SIZES_BYTES, Amount
+from shoal_host.arguments.amounts import Size
 from shoal_host.arguments.options import Target, environment, examples, target_options
 from shoal_host.event_files.deleted_streams import deleted_fields, deleted_notes
 from shoal_host.terminal.differences import difference_fields, difference_notes, named
@@ -52,7 +52,7 @@ _DELETED: Final = "and may be incomplete here, so remove those that were importe
 @click.option("--create-store", is_flag=True, help="Create --store if it is missing.")
 @click.option(
     "--max-size",
-    type=Amount("size", SIZES_BYTES, "100G"),
+    type=Size(),
     default=f"{FILE_BYTES // 10**9}G",
     show_default=True,
     help="Refuse a file that is larger than this after decompression.",

@@ -14,6 +14,7 @@ import click
 from click.core import ParameterSource
 
 from shoal.base.portable.machine import require_linux
+from shoal_host.arguments.amounts import DurationIn
 from shoal_host.arguments.options import (
     DIRECTORY,
     Target,
@@ -46,7 +47,12 @@ if TYPE_CHECKING:
 @click.option("--nodes", type=click.IntRange(1, 9), default=3, show_default=True, help="Nodes to start.")
 @click.option("--jetstream", is_flag=True, help="Keep the log on three NATS servers, which get faults too.")
 @click.option(
-    "--minutes", type=click.FloatRange(0.05, 1440), default=1.0, show_default=True, help="How long to run."
+    "--minutes",
+    type=DurationIn("m", 0.05, 1440),
+    metavar="MINUTES",
+    default=1.0,
+    show_default=True,
+    help="How long to run.",
 )
 @click.option(
     "--seed",

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
+from shoal.base.text import first_few
 from shoal.errors import (
     DatabaseCorrupt,
     EventDeleted,
@@ -201,10 +202,9 @@ async def disorder_warnings(store: Store, policy: RetentionPolicy) -> list[str]:
     names = [visible(each.stream_id) for each in longest if await _is_disordered(store, each, policy)]
     if not names:
         return []
-    more = f" and {len(names) - 3} more" if len(names) > 3 else ""
     return [
         (
-            f"in {', '.join(names[:3])}{more}, older readings were stored after newer ones. This limit removes what "
+            f"in {first_few(names, 3)}, older readings were stored after newer ones. This limit removes what "
             f"was stored first, and so the newer ones. Use --max-age alone. {_OWN_STREAM}"
         )
     ]

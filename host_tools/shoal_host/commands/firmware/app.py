@@ -14,6 +14,7 @@ from shoal.system.scratch import scratch_directory
 from shoal_host.admin.app_archive import pack, require_program
 from shoal_host.admin.device_client import DeviceClient, with_device
 from shoal_host.admin.device_output import describe_service, print_log
+from shoal_host.arguments.amounts import DurationIn
 from shoal_host.arguments.options import Target, target_options
 from shoal_host.terminal.exits import Failure, one_line
 from shoal_host.terminal.output import note, print_json, print_result
@@ -35,14 +36,14 @@ def app() -> None:
 @click.option(
     "--watch",
     "watch_s",
-    type=click.IntRange(2, 3600),
+    type=DurationIn("s", 2, 3600),
     default=10,
     show_default=True,
     metavar="SECONDS",
     help="How long to wait before checking that the program is still running.",
 )
 @target_options
-def push(*, directory: Path, watch_s: int, target: Target, as_json: bool) -> None:
+def push(*, directory: Path, watch_s: float, target: Target, as_json: bool) -> None:
     """Replace the program with the one in DIRECTORY.
 
     DIRECTORY has a main.py, or an executable file named run. The packages in its requirements.txt are sent too;
@@ -55,7 +56,7 @@ def push(*, directory: Path, watch_s: int, target: Target, as_json: bool) -> Non
         cursor = (await client.log("app")).cursor
         await client.change("POST", "/app", Install(sha256))
         if not as_json:
-            note(f"Installed. Checking in {watch_s} s that the program is still running.")
+            note(f"Installed. Checking in {watch_s:g} s that the program is still running.")
         await asyncio.sleep(watch_s)
         found = await client.status()
         service = found.system.services.get("app")

@@ -22,6 +22,7 @@ from shoal.firmware.update import UpdateStatus
 from shoal.model.machine.feature_levels import LevelStatus
 from shoal_host.admin.cluster_client import ClusterClient, with_cluster
 from shoal_host.admin.device_client import DeviceClient, with_device
+from shoal_host.arguments.amounts import DurationIn
 from shoal_host.arguments.options import NAME, Target, target_options, with_store
 from shoal_host.ota.board import update_of
 from shoal_host.ota.bundles import BundleFile, open_bundle
@@ -246,7 +247,7 @@ def _rollout_options(command: Callable[..., Any]) -> Callable[..., Any]:
     watch = click.option(
         "--watch",
         "watch_s",
-        type=click.IntRange(0, 86_400),
+        type=DurationIn("s", 0, 86_400),
         default=30,
         show_default=True,
         metavar="SECONDS",

@@ -272,7 +272,7 @@ def _waiting_for(target: Target, name: str) -> int:
 def _describe(shown: Input | Output) -> str:
     if isinstance(shown, InputDefinition):
         gathering = f", gathered for {shown.gather_ms / 1000:g}s" if shown.gather_ms else ""
-        # `DISCOVERED` is no real topic. It fills an empty list of topics, which earlier clients would refuse.
+        # `DISCOVERED` is no real topic. A leader of 0.10.0 lists it in place of an empty list of topics.
         own = " ".join(each for each in shown.topics if each != DISCOVERED)
         topics = " and ".join(filter(None, [own, "discovered topics" if shown.discover else ""]))
         return f"{topics} from {shown.url}{gathering}"

@@ -16,6 +16,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from shoal.base.portable import locks
 from shoal.firmware.blocks import CardFile, erase, read_record
 from shoal.firmware.provisioning import Credentials, Provisioning, store_settings
 from shoal.peers.known_peers import KnownPeer, save_peers
@@ -63,12 +64,11 @@ def test_files_are_flashed_and_provisioned_on_other_systems(system: str, tmp_pat
 
 def test_a_lock_without_fcntl_excludes_others_until_it_is_released(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(durable, "IS_POSIX", False)
-    for _ in range(2):
-        with (
-            durable.locked(tmp_path),
-            pytest.raises(OSError, match="another command"),
-            durable.locked(tmp_path),
-        ):
+    monkeypatch.setattr(locks, "IS_POSIX", False)
+    with (tmp_path / durable.WINDOWS_LOCK).open("ab") as other:
+        with durable.locked(tmp_path), pytest.raises(BlockingIOError), locks.holding(other):
+            pass
+        with locks.holding(other):
             pass
 
 
