@@ -7,6 +7,7 @@ that every digit is compared.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any
@@ -77,19 +78,20 @@ async def everything(session: aiohttp.ClientSession, url: str, deleted: Iterable
     return found
 
 
-def _without_stand_in(listed: dict[str, Any]) -> dict[str, Any]:
-    """Up to 0.10.0, a listed alarm could have its true condition in another field."""
+def _comparable(listed: dict[str, Any]) -> dict[str, Any]:
+    """Up to 0.10.0, a listed alarm could have its true condition in another field, and worded `for_ms` differently."""
     if "full_condition" not in listed:
         return listed
     others = dict(listed)
     conditions = [others.pop(key, None) for key in ("full_condition", "problem", "unchanged", "condition")]
+    others["description"] = re.sub(r" for \d[^.]*\.$", " for a while.", others["description"])
     return others | {"condition": next(filter(None, conditions))}
 
 
 def lost(old: Any, new: Any, where: str = "") -> Iterator[str]:
     """Yields each place where `new` lacks or changes something in `old`. Additions are allowed."""
     if isinstance(old, dict) and isinstance(new, dict):
-        old, new = _without_stand_in(old), _without_stand_in(new)
+        old, new = _comparable(old), _comparable(new)
         for key, value in old.items():
             place = f"{where}/{key}"
             if key not in new:

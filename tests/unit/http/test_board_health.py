@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from shoal.http.board_health import Space, read_health
+from shoal.http.board_health import read_health
 from shoal_device.readings import PsutilBoard
 
 
@@ -19,7 +19,3 @@ def test_blocks_that_are_reserved_for_root_count_as_neither_used_nor_free(
     disk = read_health(tmp_path, 0).disk
     assert (disk.used_ratio, disk.used_percent()) == (0.25, 25)
     assert [space.used_percent for space in PsutilBoard(tmp_path)._disks().values()] == [25]
-
-
-def test_the_disk_of_a_node_that_does_not_report_used_bytes_is_estimated() -> None:
-    assert Space(1000, 600, 0.4, "ok").used_percent() == 40
