@@ -52,7 +52,8 @@ async def test_an_old_member_is_refused_until_it_is_upgraded(tmp_path, monkeypat
         await eventually(lambda: caplog.text, containing(ADVICE.format("n3")))
         assert (await leader.http.append("s", 1)).status == 201
         shown = await status_of(leader.http.url)
-        assert ADVICE.format("n3") in shown
+        assert "the release on n3 is older than 0.10, and is refused" in shown
+        assert "To do Upgrade shoal there" in shown
         assert "has power" not in shown
         findings = (await leader.http.call("GET", "/v1/health")).json["findings"]
         assert [each["subject"] for each in findings if each["kind"] == "member-too-old"] == ["n3"]
