@@ -206,7 +206,7 @@ class ReadEvent(ReadPayload):
     event_type: str
     epoch_us: int
     clock_time: datetime | None = None
-    """None if it equals `epoch_us`, or if the server runs the first release of shoal, which never sends it."""
+    """None if it equals `epoch_us`."""
     tags: Raw = _EMPTY_LIST
     lost: bool = False
 

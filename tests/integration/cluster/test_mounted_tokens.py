@@ -176,7 +176,7 @@ async def test_without_a_whole_copy_a_pod_admits_nobody_and_revokes_nothing(pods
     await eventually(lambda: pods.cluster.up["n3"].node.tokens.file_error is not None)
     for token in (pods.admin, pods.leaked, ""):
         assert "steps of release 0.7.0" in (await pods.call("n3", token)).json["detail"]
-    with pytest.raises(tokens.ConfigError, match="From release"):  # as in `shoal tokens create`
+    with pytest.raises(tokens.ConfigError, match=r"steps of release 0\.7\.0"):  # as in `shoal tokens create`
         await asyncio.to_thread(TokenFile(directory).clear_if_wiped)
     assert pods.cluster.up["n3"].node.node.shared_tokens.revoked == ()
     await pods.until_status(pods.admin, 200, ("n1", "n2"))
