@@ -24,6 +24,7 @@ from tests.damage.test_salvage_cases import (
     salvaged,
 )
 from tests.support.fixtures.backups import back_up
+from tests.support.fixtures.levels import held_at
 from tests.support.fixtures.nodes import image, opened, small
 from tests.support.released import data as released
 
@@ -123,11 +124,12 @@ async def test_a_repeated_cut_spares_a_later_event_whose_version_has_moved(
 
 async def test_a_soft_delete_is_repeated_at_the_first_feature_level(tmp_path: Path) -> None:
     config = small(released.unpack("d7668b9", released.BOARD, tmp_path / "old"))
-    async with opened(config) as node:
-        await node.store("main").streams.append("a", ANY_VERSION, [reading(1), reading(2)])
-    killed = small(image(config.data_dir, tmp_path / "killed"))
-    async with opened(config) as node:
-        await remove(node, "recreated")
+    with held_at(1):
+        async with opened(config) as node:
+            await node.store("main").streams.append("a", ANY_VERSION, [reading(1), reading(2)])
+        killed = small(image(config.data_dir, tmp_path / "killed"))
+        async with opened(config) as node:
+            await remove(node, "recreated")
     hide_in_log(file_of(killed), file_of(config))
     shutil.rmtree(killed.data_dir / "journal")
     report, new = await salvaged(killed)

@@ -48,7 +48,15 @@ class DurationIn(click.FloatRange):
             length_us = parse_duration(str(value), bare=self._unit)
         except ValueError as error:
             self.fail(f"{value!r:.60} is not a valid duration: {error}", param, ctx)
-        return super().convert(length_us / UNITS_US[self._unit], param, ctx)
+        try:
+            return super().convert(length_us / UNITS_US[self._unit], param, ctx)
+        except click.BadParameter:
+            # Click's message would show the converted number without its unit.
+            low = (
+                f"{'more than' if self.min_open else 'at least'} {format_duration(self.min or 0, self._unit)}"
+            )
+            high = "" if self.max is None else f", and at most {format_duration(self.max, self._unit)}"
+            self.fail(f"{value!r:.60} is out of range: give {low}{high}", param, ctx)
 
 
 class Size(click.ParamType[int]):

@@ -30,7 +30,7 @@ from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.http_node import running_node
 from tests.support.waiting import eventually
 
-ROOMY = Space(100 * 10**9, 60 * 10**9, 0.4, "ok")
+ROOMY = Space(100 * 10**9, 60 * 10**9, 0.4, "ok", 40 * 10**9)
 
 
 @pytest.fixture(autouse=True)
@@ -199,9 +199,12 @@ async def test_damage_has_its_own_exit_code_and_cannot_steer_the_terminal(node, 
 
 
 async def test_a_busy_laptop_needs_no_attention_but_a_nearly_full_card_does(node, board):
-    board.update(disk=Space(10**12, 80 * 10**9, 0.92, "elevated"), memory=Space(100, 10, 0.9, "critical"))
+    board.update(
+        disk=Space(10**12, 80 * 10**9, 0.92, "elevated", 920 * 10**9),
+        memory=Space(100, 10, 0.9, "critical", 90),
+    )
     assert len((await report(node.url))["notes"]) == 2
-    board.update(disk=Space(8 * 10**9, 640 * 10**6, 0.92, "elevated"))
+    board.update(disk=Space(8 * 10**9, 640 * 10**6, 0.92, "elevated", 7360 * 10**6))
     assert whats((await report(node.url, code=1))["problems"]) == [
         "the disk is 92% full, and 640 MB are free"
     ]
@@ -314,7 +317,7 @@ async def test_a_leader_that_cannot_confirm_reads_is_unavailable(node, monkeypat
 
 
 async def test_a_full_disk_is_one_problem(node, board, monkeypatch):
-    board.update(disk=Space(8 * 10**9, 10**6, 0.9999, "critical"))
+    board.update(disk=Space(8 * 10**9, 10**6, 0.9999, "critical", 7999 * 10**6))
     info = Node.info
     monkeypatch.setattr(Node, "info", lambda self: info(self) | {"disk_full": True})
     text = (await shoal("status", "--url", node.url, code=1)).stdout

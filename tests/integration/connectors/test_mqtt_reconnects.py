@@ -125,7 +125,13 @@ async def test_a_lost_session_is_reported_with_its_times_also_by_the_next_leader
 
 @both_versions
 async def test_the_session_of_a_release_continues(site, monkeypatch):
-    monkeypatch.setattr("shoal.features.connectors.mqtt.recorder.RETAIN_SHOWN", 99)
+    def hiding_retain(saved, **changes):
+        """Releases subscribed without the option that keeps the flag `retain`."""
+        return msgspec.structs.replace(
+            saved, **{key: changes[key] for key in changes.keys() - {"shows_retain"}}
+        )
+
+    monkeypatch.setattr("shoal.features.connectors.mqtt.recorder.replace", hiding_retain)
     options = {"stream_template": "{name}/{1}"}
     async with site.running("s/#", **options):
         await site.publish("s/door", "shut", retain=True)

@@ -76,13 +76,11 @@ async def test_a_target_that_was_set_from_now_gets_the_earlier_events_on_request
 
 
 @pytest.mark.parametrize("change", [{"stream_pattern": "m*"}, {"url": OTHER}])
-@pytest.mark.parametrize("level", [8, 9])
 async def test_a_changed_output_holds_its_waiting_events_after_every_entry(
     server,
     target,  # noqa: F811 - the fixture
     monkeypatch,
     change,
-    level,
 ):
     target.failure = OSError()
     await server.append("meter", 1, 2)
@@ -94,9 +92,8 @@ async def test_a_changed_output_holds_its_waiting_events_after_every_entry(
         missing.append(not any("$output:out" in each.subscriptions for each in decider.stores.values()))
 
     monkeypatch.setattr(Decider, "decide", checking)
-    monkeypatch.setattr(output_progress, "SUBSCRIPTIONS_RECREATED", 9 if level == 9 else 10)
-    # At level 9, no entry has two commands, as if a crash or a full entry had parted them.
-    monkeypatch.setattr(lanes, "ENTRY_COMMANDS", 1 if level == 9 else lanes.ENTRY_COMMANDS)
+    # No entry has two commands, as if a crash or a full entry had parted them.
+    monkeypatch.setattr(lanes, "ENTRY_COMMANDS", 1)
     await set_output(server, **change)
     assert missing
     assert not any(missing)

@@ -20,6 +20,7 @@ BROWSER = {"Accept": "text/event-stream", "User-Agent": "Mozilla/5.0"}
         (NoQuorum, {}, 200, b"event: end\ndata: {"),
         (NoQuorum, {"Last-Event-ID": "0"}, 200, b"id: 0\nevent: end\ndata: {"),
         (NoQuorum, {"Shoal-Request-Id": "a1"}, 503, b"{"),
+        (NoQuorum, {"User-Agent": "Python/3.11 aiohttp/3.14.1", "Last-Event-ID": "0"}, 503, b"{"),
         (NoQuorum, {"Accept": "application/json"}, 503, b"{"),
         (Forbidden, {}, 403, b"{"),
     ],

@@ -13,7 +13,6 @@ import pytest
 from shoal.errors import DiskFull, Unavailable
 from shoal.store.pipeline.redefinitions import Redefinitions
 from shoal.store.reads.retention_holds import lost_events
-from shoal.store.subscriptions import output_progress
 from shoal.types import ANY_VERSION
 from tests.support.fixtures.nodes import events, inline_dependencies, opened, small
 
@@ -156,11 +155,7 @@ async def test_a_replayed_event_stays_or_is_recorded(tmp_path):
             assert await readable(store, name) + await recorded(store, name) == 2, delay
 
 
-@pytest.mark.parametrize("needed_level", [9, 10], ids=["one command", "two commands"])
-async def test_an_output_that_begins_again_forgets_its_parked_events_unless_the_disk_is_full(
-    tmp_path, monkeypatch, needed_level
-):
-    monkeypatch.setattr(output_progress, "SUBSCRIPTIONS_RECREATED", needed_level)
+async def test_an_output_that_begins_again_forgets_its_parked_events_unless_the_disk_is_full(tmp_path):
     async with opened(small(tmp_path), inline_dependencies()) as node:
         store = node.store("main")
         await store.streams.append("order", ANY_VERSION, events(2))

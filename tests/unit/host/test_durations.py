@@ -62,7 +62,7 @@ def test_an_age_out_of_range_is_refused(text: str, reason: str) -> None:
 def test_a_number_has_the_unit_of_its_option() -> None:
     seconds = DurationIn("s", 0.1, 600)
     assert [seconds.convert(each, None, None) for each in ("0.1", 1.0, "600", "10m")] == [0.1, 1, 600, 600]
-    with pytest.raises(click.BadParameter, match="not in the range"):
+    with pytest.raises(click.BadParameter, match="give at least 100 milliseconds, and at most 10 minutes"):
         seconds.convert("601", None, None)
 
 

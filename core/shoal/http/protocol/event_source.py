@@ -20,9 +20,10 @@ def may_have_sent(headers: Mapping[str, str]) -> bool:
     """Whether a request may be from an `EventSource`. `headers` must find names in lower case.
 
     An `EventSource` has no header of its own, so this recognises shoal's clients, which need the status to choose
-    another node.
+    another node, and other programs that use aiohttp.
     """
-    return headers.get("accept") == SSE and REQUEST_ID.lower() not in headers
+    is_program = REQUEST_ID.lower() in headers or "aiohttp/" in headers.get("user-agent", "")
+    return headers.get("accept") == SSE and not is_program
 
 
 def end_block(problem: bytes) -> bytes:

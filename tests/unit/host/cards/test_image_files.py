@@ -174,7 +174,7 @@ def test_new_credentials_replace_every_key_and_keep_the_settings() -> None:
 def test_an_update_revokes_the_tokens_that_an_earlier_image_kept() -> None:
     run("provision", "image", "barn.toml")
     tokens = TokenFile(boot().store)
-    assert "TOKENS STAY VALID" in run(*RENEW).stderr
+    assert "KEEP FORMER TOKENS VALID" in run(*RENEW).stderr
     (new,) = record("image", "credentials", Credentials).tokens
     tokens.keep(new)
     erase(CardFile(Path("image")), LAYOUT.blocks["credentials"])

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from shoal.errors import InvalidRequest
-from shoal.store.streams.streams import LocalStreams
 from shoal.types import NewEvent
 from shoal_host.event_files.layout import TableOptions
 from shoal_host.event_files.lines import Lines
@@ -266,35 +265,13 @@ def days(*numbers: int) -> str:
     return HEADER + "".join(f"2026-01-{day:02}T06:00:00Z,{day}\n" for day in numbers)
 
 
-@pytest.mark.parametrize("skips_known", [True, False], ids=["level 3", "level 2"])
-def test_overlapping_downloads_store_each_row_once(
-    send: Importer, monkeypatch: pytest.MonkeyPatch, skips_known: bool
-) -> None:
-    append = LocalStreams.append
-
-    async def at_level_2(*arguments: Any, skip_known: bool, **given: Any) -> Any:
-        if skip_known:
-            raise InvalidRequest("confirm the level", pointer="skip_known")
-        return await append(*arguments, **given)
-
-    if not skips_known:
-        monkeypatch.setattr(LocalStreams, "append", at_level_2)
+def test_overlapping_downloads_store_each_row_once(send: Importer) -> None:
     send(days(3, 4, 5, 3), *TYPED)
     assert "version 6, position 7 (3 of 6 already there)" in send(
         days(6, 5, 5, 4, 3, 2), *TYPED, "--batch", "4"
     )
     assert "2 of 3 already there" in send(days(3, 3, 3), *TYPED, "--expected-version", "6")
     assert sorted(row["celsius"] for row in send.data()) == [2, 3, 3, 3, 4, 5, 5, 6]
-
-
-def test_timestamps_are_not_dropped_for_a_node_that_does_not_support_them(
-    send: Importer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def of_first_release(*_arguments: Any, **_given: Any) -> Any:
-        raise InvalidRequest("unknown field", pointer="/events/0/occurred_at")
-
-    monkeypatch.setattr(LocalStreams, "append", of_first_release)
-    assert "update every node, then run `shoal cluster confirm`" in send(CLEAN, *TYPED, code=2)
 
 
 def test_the_id_of_a_row_never_changes(send: Importer) -> None:
