@@ -61,7 +61,7 @@ LIBRARY_TESTS := $(QUICK_TESTS) tests/unit/libraries tests/unit/client/test_chan
 	tests/integration/jetstream/test_service.py::test_appends_and_pulls_larger_than_a_nats_message_are_forwarded
 # nkeys is pure Python, and is published only as source.
 ONLY_WHEELS := --only-binary :all: --no-binary nkeys
-TEST_TOOLS := blockbuster hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
+TEST_TOOLS := blockbuster filelock hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 
 # An environment with the Python of the firmware image, and quick tests of the code that runs on a board, which has no NATS.
 IMAGE_PYTHON := build/image-python
