@@ -1,11 +1,8 @@
 // Finds the alarms that apply to a chart or a tile.
 
-import { status } from "../status.js";
+import { conditionOf, status } from "../status.js";
 import { valueText } from "./sensors.js";
 import { matches, sameField } from "./series.js";
-
-/** The true condition of a listed alarm. A leader of release 0.10.0 may list a stand-in as `condition`. */
-export const conditionOf = (alarm) => alarm.problem ?? alarm.unchanged ?? alarm.full_condition ?? alarm.condition;
 
 export const watchesStreams = (alarm) => ["value", "unchanged", "silent"].includes(conditionOf(alarm).kind);
 
