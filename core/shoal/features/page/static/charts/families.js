@@ -2,8 +2,8 @@
 // one link instead, and the listing skips its names, so its size costs nothing.
 
 import { getLocal, inStore } from "../api.js";
-import { status } from "../status.js";
-import { conditionOf, watchesStreams } from "./alarms.js";
+import { conditionOf, status } from "../status.js";
+import { watchesStreams } from "./alarms.js";
 import { isAgentStream } from "./board.js";
 import { matches, sameField } from "./series.js";
 
