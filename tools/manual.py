@@ -12,6 +12,7 @@ import click
 
 from shoal import errors
 from shoal.config import CONFIGURATION, Key
+from shoal.firmware.layout import Layout
 from shoal.http.protocol.problems import STATUS
 from shoal.observe.metrics import METRICS, merged
 from shoal.server.features import FEATURES
@@ -54,9 +55,8 @@ def configuration() -> str:
     )
 
 
-def card_table() -> str:
+def card_table(layout: Layout) -> str:
     """Return the card's layout as a Markdown table."""
-    layout = card_layout()
     rows = ["| name | partition | starts at | size | holds |", "| --- | --- | --- | --- | --- |"]
     rows += [
         f"| `{name}` | | {block.start_mib} MiB | {block.size_kib} KiB | {block.holds} |"
@@ -218,7 +218,7 @@ def _options(rows: Iterable[str]) -> str:
 SECTIONS: Final[dict[tuple[str, str], Callable[[], str]]] = {
     ("reference/configuration.md", "configuration"): configuration,
     ("reference/monitoring.md", "metrics"): metrics,
-    ("reference/cards.md", "layout"): card_table,
+    ("reference/cards.md", "layout"): lambda: card_table(card_layout()),
     ("reference/http.md", "errors"): problems,
     ("reference/cli.md", "exit codes"): exit_codes,
     ("reference/cli.md", "shared options"): shared_options,

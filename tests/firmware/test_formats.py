@@ -75,7 +75,7 @@ def test_all_generated_files_agree_with_the_table(layout: Layout) -> None:
         assert rauc[f"slot.rootfs.{index}"]["bootname"] == slot
         assert found[int(rauc[f"slot.rootfs.{index}"]["device"][-1])][0] == layout.root(slot).offset
         assert found[int(rauc[f"slot.boot.{index}"]["device"][-1])][0] == layout.boot(slot).offset
-    starts = [int(row.split("|")[3].split()[0]) * MIB for row in card_table().splitlines()[2:]]
+    starts = [int(row.split("|")[3].split()[0]) * MIB for row in card_table(layout).splitlines()[2:]]
     assert starts == [area.offset for area in layout.areas.values()]
 
 
