@@ -155,7 +155,8 @@ STORE_MIGRATIONS: tuple[str, ...] = (
         PRIMARY KEY (stream, life)
     ) WITHOUT ROWID
     """,
-    # Levels 5 to 9 change no table. The schema version tells a salvage the level if the catalogue is destroyed.
+    # Levels 5 to 10 change no table. The schema version tells a salvage the level if the catalogue is destroyed.
+    "",
     "",
     "",
     "",
@@ -205,6 +206,8 @@ CATALOG_MIGRATIONS: tuple[str, ...] = (
     "",
     # Feature level 9: older releases cannot decode the log entries of an import.
     "",
+    # Feature level 10: older releases cannot decode the new options of subscriptions.
+    "",
 )
 
 TOKENS: Final = "tokens"
@@ -239,6 +242,7 @@ SCHEMAS: Final[Mapping[int, Schemas]] = {
     7: Schemas(7, 9),
     8: Schemas(8, 10),
     9: Schemas(9, 11),
+    10: Schemas(10, 12),
 }
 """The schema versions of the catalogue and of a store's database at each feature level.
 
