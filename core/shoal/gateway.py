@@ -35,11 +35,11 @@ from shoal.store.api import Consumer
 from shoal.store.consumer.any_selector import despite_pool_size
 from shoal.types import (
     ANY_VERSION,
+    DEFAULT_COUNT,
     NO_STREAM,
     STREAM_EXISTS,
     Appended,
     Beginning,
-    DefaultCount,
     Delivered,
     Direction,
     Event,
@@ -52,9 +52,6 @@ from shoal.types import (
 
 _EXPECTED_VERSIONS: Final = {"any": ANY_VERSION, "no_stream": NO_STREAM, "stream_exists": STREAM_EXISTS}
 _NO_OPTIONS: Final[Mapping[str, Any]] = MappingProxyType({})
-BATCH: Final = 1_000
-"""The default limit on the number of events in a read by types or tags. Pass None to read all events."""
-_DEFAULT_BATCH: Final = DefaultCount(BATCH)
 
 
 Handler = Callable[[Delivered], Awaitable[None]]
@@ -116,21 +113,38 @@ class Gateway:
         return await self.store(store_id).streams.append(stream_id, expected, events)
 
     async def get_events(
-        self, store_id: str, stream_id: str, start: int, count: int, direction: Direction = "forward"
+        self,
+        store_id: str,
+        stream_id: str,
+        start: int,
+        count: int,
+        direction: Direction = "forward",
+        *,
+        allow_removed: bool = False,
     ) -> list[Event]:
-        """Return up to `count` events from version `start`, using `streams.read`. Raises StreamNotFound."""
-        return await self.store(store_id).streams.read(stream_id, start, count, direction)
+        """Return up to `count` events from version `start`, using `streams.read`.
 
-    async def stream_forward(self, store_id: str, stream_id: str, start: int, count: int) -> list[Event]:
-        """Return up to `count` events from version `start` in ascending order. Raises StreamNotFound."""
-        return await self.get_events(store_id, stream_id, start, count, "forward")
+        Raises StreamNotFound, and BeginningRemoved as that call does, unless `allow_removed` is set.
+        """
+        streams = self.store(store_id).streams
+        return await streams.read(stream_id, start, count, direction, allow_removed=allow_removed)
 
-    async def stream_backward(self, store_id: str, stream_id: str, start: int, count: int) -> list[Event]:
-        """Return up to `count` events from version `start` in descending order. Raises StreamNotFound.
+    async def stream_forward(
+        self, store_id: str, stream_id: str, start: int, count: int, *, allow_removed: bool = False
+    ) -> list[Event]:
+        """Return up to `count` events from version `start` in ascending order, using `get_events`."""
+        return await self.get_events(store_id, stream_id, start, count, allow_removed=allow_removed)
+
+    async def stream_backward(
+        self, store_id: str, stream_id: str, start: int, count: int, *, allow_removed: bool = False
+    ) -> list[Event]:
+        """Return up to `count` events from version `start` in descending order, using `get_events`.
 
         If `start` is beyond the end of the stream, the read begins with the last event.
         """
-        return await self.get_events(store_id, stream_id, start, count, "backward")
+        return await self.get_events(
+            store_id, stream_id, start, count, "backward", allow_removed=allow_removed
+        )
 
     async def get_version(self, store_id: str, stream_id: str) -> int:
         """Return the stream's version, or -1 if the stream does not exist, using `streams.get_version`."""
@@ -148,36 +162,49 @@ class Gateway:
         self,
         store_id: str,
         event_types: Sequence[str],
-        batch_size: int | Mapping[str, Any] | None = _DEFAULT_BATCH,
+        batch_size: int | Mapping[str, Any] | None = DEFAULT_COUNT,
+        *,
+        allow_removed: bool = False,
     ) -> list[Event]:
-        """Return the first `batch_size` events that have one of the types, using `streams.read_by_event_types`.
+        """Return the events that have one of the types, using `streams.read_by_event_types`.
 
-        The default is 1,000 events, and None reads all. Raises InvalidRequest if `event_types` is empty.
+        `batch_size` is that call's `count`. Raises InvalidRequest if `event_types` is empty.
         """
-        return await self.store(store_id).streams.read_by_event_types(event_types, batch_size)
+        streams = self.store(store_id).streams
+        return await streams.read_by_event_types(event_types, batch_size, allow_removed=allow_removed)
 
     async def read_by_tags(
         self,
         store_id: str,
         tags: Sequence[str],
         match: Literal["any", "all"] = "any",
-        batch_size: int | None = _DEFAULT_BATCH,
+        batch_size: int | None = DEFAULT_COUNT,
+        *,
+        allow_removed: bool = False,
     ) -> list[Event]:
-        """Return the first `batch_size` events (default: 1,000) that match `tags`, using `streams.read_by_tags`.
+        """Return the events that match `tags`, using `streams.read_by_tags`.
 
-        `match` says whether an event needs any of the tags or all of them.
+        `match` says whether an event needs any of the tags or all of them. `batch_size` is that call's `count`.
         """
-        return await self.store(store_id).streams.read_by_tags(tags, match, batch_size)
+        streams = self.store(store_id).streams
+        return await streams.read_by_tags(tags, match, batch_size, allow_removed=allow_removed)
 
     async def read_all_global(self, store_id: str, offset: int, limit: int) -> list[Event]:
-        """Return up to `limit` events of all streams after position `offset`, using `streams.read_all`."""
-        return await self.store(store_id).streams.read_all(offset, limit)
+        """Return up to `limit` of the remaining events of all streams after position `offset`."""
+        return await self.store(store_id).streams.read_all(offset, limit, allow_removed=True)
 
     async def read_until(
-        self, store_id: str, stream_id: str, timestamp: Moment, opts: Mapping[str, Any] = _NO_OPTIONS
+        self,
+        store_id: str,
+        stream_id: str,
+        timestamp: Moment,
+        opts: Mapping[str, Any] = _NO_OPTIONS,
+        *,
+        allow_removed: bool = False,
     ) -> list[Event]:
         """Return a stream's events up to a time, using `streams.read_until`. `opts` may set `direction` and `limit`."""
-        return await self.store(store_id).streams.read_until(stream_id, timestamp, *_limited(opts))
+        streams = self.store(store_id).streams
+        return await streams.read_until(stream_id, timestamp, *_limited(opts), allow_removed=allow_removed)
 
     async def read_range(
         self,
@@ -194,9 +221,13 @@ class Gateway:
         streams = self.store(store_id).streams
         return await streams.read_range(stream_id, from_timestamp, to_timestamp, *_limited(opts))
 
-    async def version_at(self, store_id: str, stream_id: str, timestamp: Moment) -> int:
+    async def version_at(
+        self, store_id: str, stream_id: str, timestamp: Moment, *, allow_removed: bool = False
+    ) -> int:
         """Return the stream's version at a time (-1 before its first event), using `streams.version_at`."""
-        return await self.store(store_id).streams.version_at(stream_id, timestamp)
+        return await self.store(store_id).streams.version_at(
+            stream_id, timestamp, allow_removed=allow_removed
+        )
 
     async def has_events(self, store_id: str) -> bool:
         """Return whether the store has at least one event."""

@@ -78,7 +78,6 @@ class Bank:
                 self.seen["audited"] += 1
 
 
-@pytest.mark.filterwarnings("ignore::shoal.errors.RemovedEventsWarning")
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(6))
 async def test_every_balance_is_right_or_the_call_raises_an_error(seed, monkeypatch):

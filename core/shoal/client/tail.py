@@ -7,7 +7,9 @@ After that, the tail reconnects for as long as the errors are retryable.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator
+
+from msgspec.structs import replace
 
 from shoal.client import wire
 from shoal.client.calls import Options
@@ -17,11 +19,13 @@ from shoal.client.retry import awaits_election
 from shoal.client.selections import filter_params, fits_parameters, require_int, stream_path, time_params
 from shoal.client.sse import Message, Parser
 from shoal.client.transport import HttpTransport
-from shoal.errors import ShoalError, ShuttingDown, Unreachable
+from shoal.errors import BeginningRemoved, ShoalError, ShuttingDown, Unreachable
 from shoal.model import event_json
 from shoal.model.reads.query import Matches, compile_filter, compile_within_stream
 from shoal.model.time.timestamps import beginning_of
+from shoal.store.api import Streams
 from shoal.store.common.checks import check_history
+from shoal.store.common.gaps import ACCEPT_REMOVALS, EXISTING, accepted_at_start
 from shoal.store.common.spans import Span, one_history
 from shoal.store.common.tails import Batch, BatchedTail
 from shoal.types import CaughtUp, Event, EventFilter
@@ -33,19 +37,26 @@ class RemoteTail:
     def __init__(
         self,
         transport: HttpTransport,
-        head: Callable[[], Awaitable[int]],
+        streams: Streams,
         selection: EventFilter,
         stream_id: str | None,
         history: str | None,
+        *,
+        allow_removed: bool,
     ) -> None:
         self._transport = transport
-        self._head = head
+        self._streams = streams
+        self._allow_removed = allow_removed
+        self._accepted: int | None = 0
+        """The removals that the next connection accepts. None stands for all that there are."""
         self._path = "/events" if stream_id is None else stream_path(stream_id)
         # This is called only to refuse a filter with `until`.
         beginning_of(selection)
         self._since = selection.since
         self._params = _params(selection) if stream_id is None else time_params(selection.since, None)
         self._matches = _matches(selection, stream_id)
+        # A stream's id is also a pattern that matches the stream.
+        self._selection = selection if stream_id is None else replace(selection, stream_pattern=stream_id)
         self._span = Span(history or "")
         """Holds the id of the history to which `_position` belongs, or "" until that is known."""
         self._position = 0
@@ -63,6 +74,7 @@ class RemoteTail:
 
     async def _batches(self, after: int | None) -> AsyncGenerator[Batch, None]:
         check_history(self._span.history)
+        self._accepted = accepted_at_start(after, self._since)
         if after is None:
             # The response that gives the head also stores its history id in `_span`, so that the two belong together.
             with one_history(self._span):
@@ -82,22 +94,28 @@ class RemoteTail:
             node = first_attempts.pick() if first_attempts else nodes.pick(options.clock.monotonic_ms())
             try:
                 async with self._transport.listen(
-                    node, self._path, self._params, str(self._position), self._span.history
+                    node, self._path, self._params, self._headers(), self._span.history
                 ) as (self._span.history, chunks):
                     first_attempts = None
-                    self._notify(None)
                     parser = Parser()
                     async for chunk in chunks:
                         batch: list[Event | CaughtUp] = []
                         try:
                             for message in parser.feed(chunk):
-                                failures = 0
-                                if (item := self._take(message)) is not None:
+                                item = self._take(message)
+                                # Only a message that is no error shows that the tail continues without a gap.
+                                if failures:
+                                    failures = 0
+                                    self._notify(None)
+                                if item is not None:
                                     batch.append(item)
                         finally:  # an error must not overtake the events before it
                             if batch:
                                 yield batch
                 broken: ShoalError = Unreachable(f"{node.url} ended the stream")
+            except BeginningRemoved as gap:
+                await self._pass_if_not_selected(gap)
+                continue
             except ShoalError as error:
                 if not error.retryable or (isinstance(error, ShuttingDown) and self._transport.is_closed):
                     raise
@@ -115,6 +133,30 @@ class RemoteTail:
             if pause_ms:
                 await options.sleep(pause_ms / 1000)
 
+    async def _head(self) -> int:
+        return (await self._streams.read_events(EventFilter(), count=1, direction="backward")).head
+
+    def _headers(self) -> dict[str, str]:
+        headers = {"Last-Event-ID": str(self._position)}
+        if not self._allow_removed:
+            headers[ACCEPT_REMOVALS] = EXISTING if self._accepted is None else str(self._accepted)
+        return headers
+
+    async def _pass_if_not_selected(self, gap: BeginningRemoved) -> None:
+        """Raise `gap`, unless it has only events that the client would have filtered out."""
+        if self._matches is None:
+            raise gap
+        page = await self._streams.read_events(
+            self._selection,
+            self._position,
+            1,
+            history=self._span.history,
+            accept_removals=self._accepted or 0,
+        )
+        if page.removed_through:
+            raise gap
+        self._accepted = gap.facts["removals"]
+
     def _notify(self, broken: ShoalError | None) -> None:
         """Call the `on_tail` callback when the connection is lost or restored, but not for each failed reconnect."""
         # This is true if a lost connection is back, or a working one has broken.
@@ -131,6 +173,10 @@ class RemoteTail:
                 return None
             self._caught_up = True
             return CaughtUp(position)
+        if message.event == "checked":
+            checked = wire.decode(message.data, wire.CheckedMessage)
+            self._position = max(self._position, checked.position)
+            self._accepted = checked.removals
         # The node ends the stream with an encoded error.
         if message.event == "end":
             raise error_of(500, message.data)

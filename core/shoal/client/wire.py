@@ -98,6 +98,7 @@ class AllEvents(msgspec.Struct):
     head: int
     next: int
     removed_through: int | None = None
+    removals: int = 0
 
 
 class Snapshots(msgspec.Struct):
@@ -172,6 +173,13 @@ class FoldedResponse(msgspec.Struct):
 
     version: int
     state: dict[str, Any]
+
+
+class CheckedMessage(msgspec.Struct):
+    """A tail has no gap up to `position`, and accepts `removals` when it continues."""
+
+    position: int
+    removals: int
 
 
 class CaughtUpMessage(msgspec.Struct):

@@ -89,6 +89,7 @@ _HEADERS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
         "The percent-encoded name of the consumer that the caller has last seen active. A new leader keeps its turn.",
         {"type": "string"},
     ),
+    "Shoal-Accept-Removals": ("Works as the parameter `accept_removals`.", {"type": "string"}),
     "Last-Event-ID": (
         "Resume a live response after the event at this position.",
         {"type": "integer", "minimum": 0, "maximum": MAX_VERSION},

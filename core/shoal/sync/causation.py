@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from shoal.store import api
-from shoal.store.common.causation_walk import MAX_EVENTS, Chain, Graph, TracedEvent
+from shoal.store.common.causation_walk import Chain, Graph, TracedEvent
 from shoal.sync.link import Runner
-from shoal.types import Consistency, Event
+from shoal.types import DEFAULT_COUNT, Consistency, Event
 
 
 @api.documented_by(api.Causation)
@@ -38,7 +38,7 @@ class Causation:
         event_id: str,
         stream_id: str | None = None,
         *,
-        limit: int = MAX_EVENTS,
+        limit: int = DEFAULT_COUNT,
         consistency: Consistency | None = None,
     ) -> Chain:
         return self._loop.call(
@@ -57,7 +57,7 @@ class Causation:
         event_id: str,
         stream_id: str | None = None,
         *,
-        limit: int = MAX_EVENTS,
+        limit: int = DEFAULT_COUNT,
         consistency: Consistency | None = None,
     ) -> Graph:
         return self._loop.call(

@@ -11,7 +11,6 @@ from shoal.sync.tail import Tail
 from shoal.types import (
     ANY_VERSION,
     DEFAULT_COUNT,
-    FROM_THE_START,
     Appended,
     AppendedMany,
     Condition,
@@ -71,10 +70,18 @@ class Streams:
         since: Moment | None = None,
         until: Moment | None = None,
         consistency: Consistency | None = None,
+        allow_removed: bool = False,
     ) -> list[Event]:
         return self._loop.call(
             self._streams.read(
-                stream_id, start, count, direction, since=since, until=until, consistency=consistency
+                stream_id,
+                start,
+                count,
+                direction,
+                since=since,
+                until=until,
+                consistency=consistency,
+                allow_removed=allow_removed,
             )
         )
 
@@ -106,9 +113,12 @@ class Streams:
         direction: Direction = "forward",
         *,
         consistency: Consistency | None = None,
+        allow_removed: bool = False,
     ) -> list[Event]:
         return self._loop.call(
-            self._streams.read_until(stream_id, until, count, direction, consistency=consistency)
+            self._streams.read_until(
+                stream_id, until, count, direction, consistency=consistency, allow_removed=allow_removed
+            )
         )
 
     def read_range(
@@ -125,8 +135,17 @@ class Streams:
             self._streams.read_range(stream_id, since, until, count, direction, consistency=consistency)
         )
 
-    def version_at(self, stream_id: str, at: Moment, *, consistency: Consistency | None = None) -> int:
-        return self._loop.call(self._streams.version_at(stream_id, at, consistency=consistency))
+    def version_at(
+        self,
+        stream_id: str,
+        at: Moment,
+        *,
+        consistency: Consistency | None = None,
+        allow_removed: bool = False,
+    ) -> int:
+        return self._loop.call(
+            self._streams.version_at(stream_id, at, consistency=consistency, allow_removed=allow_removed)
+        )
 
     def read_all(
         self,
@@ -137,9 +156,18 @@ class Streams:
         since: Moment | None = None,
         until: Moment | None = None,
         consistency: Consistency | None = None,
+        allow_removed: bool = False,
     ) -> list[Event]:
         return self._loop.call(
-            self._streams.read_all(after, count, direction, since=since, until=until, consistency=consistency)
+            self._streams.read_all(
+                after,
+                count,
+                direction,
+                since=since,
+                until=until,
+                consistency=consistency,
+                allow_removed=allow_removed,
+            )
         )
 
     def read_by_event_types(
@@ -151,10 +179,17 @@ class Streams:
         since: Moment | None = None,
         until: Moment | None = None,
         consistency: Consistency | None = None,
+        allow_removed: bool = False,
     ) -> list[Event]:
         return self._loop.call(
             self._streams.read_by_event_types(
-                types, count, after, since=since, until=until, consistency=consistency
+                types,
+                count,
+                after,
+                since=since,
+                until=until,
+                consistency=consistency,
+                allow_removed=allow_removed,
             )
         )
 
@@ -168,27 +203,43 @@ class Streams:
         since: Moment | None = None,
         until: Moment | None = None,
         consistency: Consistency | None = None,
+        allow_removed: bool = False,
     ) -> list[Event]:
         return self._loop.call(
             self._streams.read_by_tags(
-                tags, match, count, after, since=since, until=until, consistency=consistency
+                tags,
+                match,
+                count,
+                after,
+                since=since,
+                until=until,
+                consistency=consistency,
+                allow_removed=allow_removed,
             )
         )
 
     def query(
         self,
         query: Query,
-        after: int | None = FROM_THE_START,
+        after: int | None = 0,
         count: int | None = DEFAULT_COUNT,
         *,
         since: Moment | None = None,
         until: Moment | None = None,
         consistency: Consistency | None = None,
         history: str | None = None,
+        allow_removed: bool = False,
     ) -> EventsPage:
         return self._loop.call(
             self._streams.query(
-                query, after, count, since=since, until=until, consistency=consistency, history=history
+                query,
+                after,
+                count,
+                since=since,
+                until=until,
+                consistency=consistency,
+                history=history,
+                allow_removed=allow_removed,
             )
         )
 
@@ -201,10 +252,19 @@ class Streams:
         *,
         consistency: Consistency | None = None,
         history: str | None = None,
+        allow_removed: bool = False,
+        accept_removals: int = 0,
     ) -> EventsPage:
         return self._loop.call(
             self._streams.read_events(
-                selection, after, count, direction, consistency=consistency, history=history
+                selection,
+                after,
+                count,
+                direction,
+                consistency=consistency,
+                history=history,
+                allow_removed=allow_removed,
+                accept_removals=accept_removals,
             )
         )
 
@@ -215,8 +275,12 @@ class Streams:
         stream_id: str | None = None,
         *,
         history: str | None = None,
+        allow_removed: bool = False,
     ) -> Tail:
-        return Tail(self._loop, self._streams.tail(selection, after, stream_id, history=history))
+        return Tail(
+            self._loop,
+            self._streams.tail(selection, after, stream_id, history=history, allow_removed=allow_removed),
+        )
 
     def find_event(
         self, event_id: str, stream_id: str | None = None, *, consistency: Consistency | None = None

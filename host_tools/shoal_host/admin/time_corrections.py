@@ -78,7 +78,9 @@ async def times_in(store: Store, events: EventRange) -> Times:
         limit = len(found) + COMPARED_EVENTS
         while len(found) < limit:
             count = min(_PAGE_EVENTS, limit - len(found), last - first + 2)
-            page = await store.streams.read_all(after, count, direction, consistency="linearizable")
+            page = await store.streams.read_all(
+                after, count, direction, consistency="linearizable", allow_removed=True
+            )
             new = [each for each in page if first <= each.position <= last and each.position not in found]
             found |= {each.position: each.clock_us for each in new if not each.lost}
             # The read has left the store or the range, or has met the events that were read from the other end.
@@ -117,8 +119,8 @@ class Outcome(NamedTuple):
 
 async def at_positions(store: Store, first: int, last: int | None) -> EventRange:
     """Return the range from position `first` to `last` (None: the newest). Raises InvalidRequest if it is empty."""
-    begin = await store.streams.read_all(max(first - 1, 0), 1)
-    end = await store.streams.read_all(None if last is None else last + 1, 1, "backward")
+    begin = await store.streams.read_all(max(first - 1, 0), 1, allow_removed=True)
+    end = await store.streams.read_all(None if last is None else last + 1, 1, "backward", allow_removed=True)
     if not begin or not end or begin[0].position > end[0].position:
         raise InvalidRequest("there are no events between these positions", pointer="--from-position")
     return EventRange(begin[0], end[0])

@@ -86,7 +86,9 @@ class OrderedConsumer:
 
 async def _read_losses(store: Store) -> list[LossRecord]:
     try:
-        events = await patiently(partial(store.streams.read, LOSSES, count=None, consistency="linearizable"))
+        events = await patiently(
+            partial(store.streams.read, LOSSES, count=None, consistency="linearizable", allow_removed=True)
+        )
     except StreamNotFound:
         return []
     return [

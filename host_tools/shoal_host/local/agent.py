@@ -121,7 +121,9 @@ async def _readings(node: LocalNode, after: int | None) -> AsyncIterator[Event |
 
     name = os.environ.get("SHOAL_STORE") or "main"
     async with shoal.connect(node.url, *node.others, store=name, token=node.token.text) as store:
-        async for item in store.streams.tail(EventFilter(), after, f"board-{node.node_id}"):
+        async for item in store.streams.tail(
+            EventFilter(), after, f"board-{node.node_id}", allow_removed=True
+        ):
             yield item
 
 

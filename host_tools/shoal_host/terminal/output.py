@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -82,7 +83,7 @@ def print_verbatim(text: str) -> None:
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Print an aligned table if stdout is a terminal, and otherwise tab-separated lines with a header."""
     if not sys.stdout.isatty():
-        for row in (columns, *rows):
+        for row in chain([columns], rows):
             click.echo("\t".join(escape_controls(_shown(cell)) for cell in row))
         return
     from rich.console import Console

@@ -14,6 +14,7 @@ import pytest_asyncio
 
 from shoal.errors import (
     AlreadyExists,
+    BeginningRemoved,
     InvalidRequest,
     LeaseExpired,
     NotFound,
@@ -91,7 +92,7 @@ def sent(*numbers: int, kind: str = "e", tags: list[str] | None = None) -> list[
 @pytest.mark.parametrize("name", STORE_METHODS)
 async def test_every_method_has_the_parameters_of_erl_esdb(name: str) -> None:
     parameters = tuple(inspect.signature(getattr(Gateway, name)).parameters)[1:]
-    assert parameters == STORE_METHODS[name]
+    assert tuple(each for each in parameters if each != "allow_removed") == STORE_METHODS[name]
 
 
 async def test_the_gateway_has_no_other_public_methods() -> None:
@@ -168,10 +169,7 @@ async def test_invalid_arguments_of_an_append_are_refused(
         await gateway.append_events(STORE, "s", *given)
 
 
-async def test_streams_by_page_types_and_tags(
-    gateway: Gateway, embedded_store: Store, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("shoal.gateway.BATCH", 2)
+async def test_streams_by_page_types_and_tags(gateway: Gateway, embedded_store: Store) -> None:
     for number, stream_id in enumerate(["a", "b", "c", "d", "e"]):
         await embedded_store.streams.append(
             stream_id, -1, sent(number, kind=f"k{number % 2}", tags=[stream_id, "x"])
@@ -183,6 +181,27 @@ async def test_streams_by_page_types_and_tags(
     assert [event.data for event in await gateway.read_by_tags(STORE, ["x"], batch_size=3)] == [0, 1, 2]
     await gateway.delete_stream(STORE, "a")
     assert await gateway.get_streams(STORE) == ["b", "c", "d", "e"]
+
+
+async def test_removed_events_raise_unless_they_are_accepted(gateway: Gateway, embedded_store: Store) -> None:
+    await embedded_store.streams.append("s", -1, sent(0, 1, 2, 3, tags=["x"]))
+    await embedded_store.streams.scavenge("s", keep_versions=2, require_snapshot=False)
+    for read, arguments in (
+        (gateway.get_events, ("s", 1, 9)),
+        (gateway.stream_forward, ("s", 1, 9)),
+        (gateway.read_by_event_types, (["e"],)),
+        (gateway.read_by_tags, (["x"],)),
+        (gateway.read_until, ("s", "2999-01-01T00:00:00Z")),
+    ):
+        with pytest.raises(BeginningRemoved):
+            await read(STORE, *arguments)
+        assert [event.data for event in await read(STORE, *arguments, allow_removed=True)] == [2, 3]
+    with pytest.raises(BeginningRemoved):
+        await gateway.stream_backward(STORE, "s", 2, 9)
+    assert len(await gateway.stream_backward(STORE, "s", 2, 9, allow_removed=True)) == 1
+    assert await gateway.version_at(STORE, "s", "2000-01-01T00:00:00Z", allow_removed=True) == -1
+    assert [event.data for event in await gateway.stream_forward(STORE, "s", 0, 9)] == [2, 3]
+    assert [event.data for event in await gateway.read_all_global(STORE, 1, 9)] == [2, 3]
 
 
 async def test_subscriptions(gateway: Gateway, embedded_store: Store) -> None:

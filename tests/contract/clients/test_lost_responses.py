@@ -247,7 +247,7 @@ class Trial:
         found = [
             [
                 (e.stream_id, e.version, e.position, e.clock_us if e.stream_id == "s" else 0)
-                for e in await self.store.streams.read_all()
+                for e in await self.store.streams.read_all(allow_removed=True)
             ],
             *[await self.make(call(f"{part}.list")) for part in ("subscriptions", "retention")],
             await self.make(call("snapshots.list", "s")),

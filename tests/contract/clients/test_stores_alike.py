@@ -16,7 +16,6 @@ CALLS = 150
 
 
 @pytest.mark.sampled
-@pytest.mark.filterwarnings("ignore::shoal.errors.TruncatedReadWarning")
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + in_soak(150, otherwise=3)))
 async def test_every_store_responds_alike_to_random_calls(shoald, seed):
     async with AsyncExitStack() as stack:

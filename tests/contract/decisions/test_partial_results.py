@@ -4,29 +4,22 @@ import asyncio
 
 import pytest
 
-from shoal import ANY_VERSION, Condition, NewEvent, Query, QueryItem, StreamWrite
-from shoal.errors import ConditionFailed, RemovedEventsWarning, TruncatedReadWarning
+from shoal import ANY_VERSION, Condition, Query, QueryItem, StreamWrite
+from shoal.errors import ConditionFailed, RemovedEventsWarning
 from tests.support.bank import ONE, fill, saved_versions
 
 BANK = Query((QueryItem(tags=("bank",)),))
 
 
-async def test_a_query_warns_only_if_its_defaults_leave_out_a_match(store):
+async def test_a_condition_after_a_counted_query_fails_if_a_match_was_not_read(store):
     await fill(store, 101)
-    with pytest.warns(TruncatedReadWarning, match="count=None") as warned:
-        page = await store.streams.query(BANK)
-    assert warned[0].filename == __file__
+    write = StreamWrite("b", ANY_VERSION, [ONE])
+    page = await store.streams.query(BANK, count=100)
     with pytest.raises(ConditionFailed):
-        await store.streams.append_many([StreamWrite("b", ANY_VERSION, [ONE])], Condition(BANK, page.next))
-    for given in ({"after": 0}, {"after": None}, {"count": 100}):
-        assert await store.streams.query(BANK, **given) == page
-    whole = await store.streams.query(BANK, count=None)
+        await store.streams.append_many([write], Condition(BANK, page.next))
+    whole = await store.streams.query(BANK)
     assert (len(whole.events), whole.next) == (101, whole.head)
-
-    await store.streams.delete("a")
-    await fill(store, len(page.events))
-    await store.streams.append("b", ANY_VERSION, [NewEvent("other", {})])
-    assert len((await store.streams.query(BANK)).events) == len(page.events)
+    await store.streams.append_many([write], Condition(BANK, whole.next))
 
 
 async def test_a_query_with_its_defaults_returns_all_of_a_hundred_matches_however_short_the_pages_are(store):
@@ -36,22 +29,6 @@ async def test_a_query_with_its_defaults_returns_all_of_a_hundred_matches_howeve
     page = await store.streams.query(BANK)
     assert [each.position for each in page.events] == [*range(151, 251)]
     assert page.next == page.head
-
-
-async def test_only_a_read_of_the_whole_history_warns_of_a_removal(store):
-    await fill(store, 5)
-    await store.streams.scavenge("a", keep_versions=2, require_snapshot=False)
-    for start in (None, 0):
-        with pytest.warns(RemovedEventsWarning):
-            assert len(await store.streams.read("a", start, None)) == 2
-    with pytest.warns(RemovedEventsWarning):
-        assert (await store.streams.query(BANK, count=None)).removed_through == 3
-    assert (await store.streams.query(BANK, 3, None)).removed_through == 0
-    for given in ({"count": 9}, {"start": 3}, {"direction": "backward"}, {"since": "2000-01-01T00:00:00Z"}):
-        assert len(await store.streams.read("a", **{"count": None} | given)) == 2
-    await store.streams.delete("a")
-    await fill(store, 1)
-    assert len(await store.streams.read("a", 0, None)) == 1
 
 
 async def with_snapshots(store, kinds):

@@ -12,7 +12,7 @@ import pytest
 import shoal
 import shoal.sync
 from shoal.client.append_channel import AppendChannel
-from shoal.errors import OtherHistory, TruncatedReadWarning
+from shoal.errors import OtherHistory
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.types import ANY_VERSION, Condition, EventFilter, NewEvent, Query, QueryItem, StreamWrite
 from shoal_host.local.cluster_layout import free_ports
@@ -84,8 +84,7 @@ async def test_calls_without_a_position_work_after_each_restore(site, store, cap
         assert await streams.list_streams() == ["s"]
         assert len(await streams.read("s", count=None)) == len(await streams.read_all(count=None)) == KEPT
         assert (await streams.read("s", 10**9, 1, "backward"))[0].version == KEPT - 1
-        with pytest.warns(TruncatedReadWarning):
-            await streams.query(QUERY)
+        assert len((await streams.query(QUERY)).events) == KEPT
         async with streams.tail(ALL) as new, streams.tail(ALL, 0) as whole:
             assert ((await anext(new)).position, (await anext(whole)).position) == (KEPT, 1)
         await store.decide("s", Count, lambda _: ONE)

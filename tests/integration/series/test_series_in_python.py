@@ -11,7 +11,7 @@ import pytest
 import shoal
 from shoal import ANY_VERSION, NewEvent
 from shoal.client import remote
-from shoal.errors import SampledSeriesWarning, ShuttingDown
+from shoal.errors import ShuttingDown, Timeout
 from shoal.storage.series import series_candidates, series_chunks, summaries
 from shoal.storage.series.summaries_db import SummariesDb
 from tests.support.fixtures.http_node import running_node
@@ -71,17 +71,17 @@ async def test_a_remote_store_asks_again(recorded: Path, monkeypatch: pytest.Mon
 
 
 @pytest.mark.slow
-async def test_a_remote_store_warns_of_a_sample_when_its_time_is_up(
+async def test_a_remote_store_raises_at_a_sample_when_its_time_is_up(
     recorded: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(remote, "SAMPLE_PAUSE_MS", 60_000)
     async with running_node(recorded) as node, shoal.connect(node.url, timeout_ms=60_000) as store:
-        with pytest.warns(SampledSeriesWarning):
-            assert (await store.series("meter", "kwh")).sampled
+        with pytest.raises(Timeout, match="allow_sample=True"):
+            await store.series("meter", "kwh")
 
 
 @pytest.mark.slow
-def test_a_blocking_store_warns_if_the_summaries_are_full(
+def test_a_blocking_store_raises_if_the_summaries_are_full(
     recorded: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(SummariesDb, "evict", lambda _self: False)
@@ -91,9 +91,9 @@ def test_a_blocking_store_warns_if_the_summaries_are_full(
         for _ in range(2):
             store.streams.append("meter", ANY_VERSION, [NewEvent("read", {"kwh": 600})] * 750)
     with shoal.sync.open("main", recorded) as store:
-        with pytest.warns(SampledSeriesWarning, match="shorter range") as warned:
-            assert store.series("meter", "kwh").sampled
-        assert warned[0].filename == __file__
+        with pytest.raises(Timeout, match="shorter range"):
+            store.series("meter", "kwh")
+        assert store.series("meter", "kwh", allow_sample=True).sampled
         assert not store.series("meter", "kwh", since=START, until=START + timedelta(minutes=2)).sampled
 
 

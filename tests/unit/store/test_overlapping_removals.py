@@ -7,7 +7,6 @@ an undisturbed store, so the test knows nothing about how a call divides its wor
 from __future__ import annotations
 
 import asyncio
-import warnings
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -16,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from shoal.errors import ConditionFailed, RemovedEventsWarning, ShoalError
+from shoal.errors import ConditionFailed, ShoalError
 from shoal.model.machine.commands import Append, CutStream, ProposedEvent, Write
 from shoal.model.machine.removed_positions import Removed
 from shoal.raft.log import Kind
@@ -117,8 +116,9 @@ def page(start: int | None, direction: Any, **when: Any) -> Step:
 
 def read(direction: Any) -> Step:
     async def call(store: MemoryStore) -> object:
-        with warnings.catch_warnings(action="ignore", category=RemovedEventsWarning):
-            return [each.version for each in await store.streams.read("s", None, None, direction)]
+        return [
+            each.version for each in await store.streams.read("s", None, None, direction, allow_removed=True)
+        ]
 
     return call
 

@@ -18,9 +18,8 @@ from msgspec.structs import replace
 from shoal import errors, sync
 from shoal.adapters.eventsourcing.shared_stores import SharedStores
 from shoal.client.environment import token_of, urls_of
-from shoal.model.lost import LOST_STREAM
 from shoal.model.reads.query import compile_filter
-from shoal.types import CaughtUp, Event, EventFilter, Limits
+from shoal.types import CaughtUp, Event, EventFilter, EventsPage, Limits
 
 _PAGE_EVENTS: Final = 1_000
 _AHEAD: Final = (
@@ -91,22 +90,24 @@ def _location(env: Environment) -> tuple[Hashable, Callable[[], sync.Store]]:
 def _split(selection: EventFilter) -> tuple[EventFilter, Callable[[Event], bool]]:
     """Split `selection` into a filter to send to the node, and a predicate to apply locally.
 
-    The node might refuse the whole selection: it limits the number of event types, and does not accept a stream pattern
-    together with a query.
+    The node might refuse the whole selection, because it limits the number of event types.
     """
     types = selection.types if len(selection.types) <= Limits().query_items else ()
-    rest = compile_filter(EventFilter(selection.types, stream_pattern=selection.stream_pattern))
-    sent = replace(selection, types=types, stream_pattern=None)
-    in_stream = compile_filter(EventFilter(stream_pattern=selection.stream_pattern))
+    rest = compile_filter(EventFilter(selection.types))
+    # A placeholder stands for a destroyed event, which may have had any type.
+    return replace(
+        selection, types=types
+    ), lambda event: event.lost or rest(event.stream_id, event.event_type, ())
 
-    def selects(event: Event) -> bool:
-        # This placeholder stands for a destroyed event, which may have had any type. If it is in `LOST_STREAM`, the
-        # event may also have been in any stream.
-        if event.lost:
-            return event.stream_id == LOST_STREAM or in_stream(event.stream_id, event.event_type, ())
-        return rest(event.stream_id, event.event_type, ())
 
-    return sent, selects
+def _require_no_gap(page: EventsPage, after: int) -> None:
+    """Raise BeginningRemoved if events were removed. Even a read from the beginning is meant to get them all."""
+    if last := page.removed_through:
+        raise errors.BeginningRemoved(
+            detail=f"retention or scavenging has removed events of the application after position {after}: if the "
+            f"remaining events are enough, continue after position {last}",
+            position=last,
+        )
 
 
 class Datastore:
@@ -117,6 +118,8 @@ class Datastore:
             self._store = _SHARED.acquire(*_location(env))
         self._tails: dict[sync.Tail, Callable[[Event], bool]] = {}
         """Maps each open tail to the predicate that its events must still pass here (see `_split`)."""
+        self._unchecked: dict[sync.Tail, EventFilter] = {}
+        """The selections of the tails from the beginning that have yet to start. Such a tail accepts earlier gaps."""
         self._reported = deque[int](maxlen=64)  # A follower asks for the same position again and again.
         # Release the store on garbage collection too. The library's ProjectionRunner never closes its view's datastore.
         self._release = weakref.finalize(self, _SHARED.release, self._store)
@@ -158,6 +161,7 @@ class Datastore:
                         self._reported.append(after)
                         _log.warning(_AHEAD, after, error.facts["head"])
                     return
+                _require_no_gap(page, after)
             stop = page.head if stop is None else min(stop, page.head)
             events = [event for event in page.events if event.position <= stop and selects(event)]
             yield from events
@@ -167,11 +171,10 @@ class Datastore:
     def subscribe(self, selection: EventFilter, after: int | None) -> sync.Tail:
         """Start to follow the selected events after position `after`. Pass the result to `receive`."""
         sent, selects = _split(selection)
-        # `_split` may remove the stream pattern, because some reads do not accept one. `tail` always does, so put the
-        # pattern back. The node then sends only this application's events.
-        sent = replace(sent, stream_pattern=selection.stream_pattern)
         with self.use() as store:
             tail = store.streams.tail(sent, max(after or 0, 0))
+        if not after or after < 0:
+            self._unchecked[tail] = sent
         self._tails[tail] = selects
         return tail
 
@@ -180,7 +183,11 @@ class Datastore:
         with _library_errors():
             try:
                 while selects := self._tails.get(tail):
-                    if not isinstance(item := next(tail), CaughtUp) and selects(item):
+                    item = next(tail)
+                    if (selection := self._unchecked.get(tail)) is not None:
+                        _require_no_gap(self._store.streams.read_events(selection, 0, 1), 0)
+                        self._unchecked.pop(tail, None)
+                    if not isinstance(item, CaughtUp) and selects(item):
                         return item
             except errors.ShuttingDown:
                 if tail in self._tails:
@@ -189,6 +196,7 @@ class Datastore:
 
     def unsubscribe(self, tail: sync.Tail) -> None:
         """Close `tail`, even while another thread waits in `receive`."""
+        self._unchecked.pop(tail, None)
         if self._tails.pop(tail, None):
             tail.close()
 

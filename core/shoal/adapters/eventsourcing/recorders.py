@@ -269,7 +269,9 @@ def _offset(store: Store, last: Event) -> int:
     # A lost event is a placeholder without the library's version, so the offset comes from an earlier event.
     while survivor.lost:
         earlier = (
-            store.streams.read(last.stream_id, survivor.version - 1, _SEARCHED, "backward")
+            store.streams.read(
+                last.stream_id, survivor.version - 1, _SEARCHED, "backward", allow_removed=True
+            )
             if survivor.version
             else []
         )
@@ -323,12 +325,7 @@ def _read(
         limit = high + 1 - low if limit is None else min(limit, high + 1 - low)
     if limit is not None and limit <= 0:
         return []
-    # Without a limit, always read backward. If the stream's beginning was removed, a forward read would issue a warning
-    # in addition to the BeginningRemoved below.
-    if limit is None:
-        events = store.streams.read(stream, None, None, "backward")[:: 1 if desc else -1]
-    else:
-        events = store.streams.read(stream, start, limit, "backward" if desc else "forward")
+    events = store.streams.read(stream, start, limit, "backward" if desc else "forward", allow_removed=True)
     oldest = min((event.version for event in events), default=low + 1)
     # An aggregate that is built without its first events would be wrong. `low` is the oldest wanted version in shoal's
     # numbering. If the result lacks it, as an empty one does, it may have been removed, unless `limit` ended a backward

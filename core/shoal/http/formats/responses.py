@@ -32,21 +32,17 @@ class AllEvents(msgspec.Struct, frozen=True):
     """A page of events of all streams. `head` is the last position in the store.
 
     `next` is the value of `after` for the next page. If it equals `head`, there are no further events yet.
+
+    `removed_through` is the last position at which retention or scavenging may have removed a selected event. In a
+    forward read, the positions beyond `after` count, and in a backward read those from `next` on. Without such a gap,
+    it is absent, or 0 for a query. To accept the gaps that exist now, pass `removals` as `accept_removals`.
     """
 
     events: list[RecordedEvent]
     head: int
     next: int
-
-
-class QueriedEvents(AllEvents, frozen=True):
-    """A page of the events that match a query. Use its `next` as the `after` of the next page, or of a condition.
-
-    `removed_through` is the last position beyond `after` at which a removed event may have matched, or 0. Only a
-    forward read has it, and with a token for some streams only if it has a `stream_pattern`.
-    """
-
-    removed_through: int | msgspec.UnsetType = msgspec.UNSET
+    removed_through: int | UnsetType = UNSET
+    removals: int | UnsetType = UNSET
 
 
 class SnapshotList(msgspec.Struct, frozen=True):
@@ -64,7 +60,8 @@ def stream_page(page: StreamPage, media: str) -> StreamEvents:
 
 def all_page(page: EventsPage, media: str) -> AllEvents:
     """Convert a page of all streams to a response body for the media type `media`."""
-    return AllEvents([event_as(RecordedEvent, each, media) for each in page.events], page.head, page.next)
+    events = [event_as(RecordedEvent, each, media) for each in page.events]
+    return AllEvents(events, page.head, page.next, page.removed_through or UNSET, page.removals or UNSET)
 
 
 class Appended(msgspec.Struct, frozen=True):

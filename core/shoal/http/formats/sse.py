@@ -16,6 +16,7 @@ import msgspec
 from aiohttp import web
 
 from shoal.errors import (
+    BeginningRemoved,
     DatabaseCorrupt,
     InvalidRequest,
     NotFound,
@@ -34,6 +35,7 @@ from shoal.http.protocol.live_writer import LiveWriter
 from shoal.http.protocol.params import whole
 from shoal.model import event_json
 from shoal.store.common.read_memory import charged_to
+from shoal.store.reads.gaps import GapWatch
 from shoal.types import JSON, MAX_VERSION, Delivered, Event, EventFilter
 
 _MEDIA: Final = f"{negotiation.SSE}; charset=utf-8"
@@ -56,7 +58,7 @@ def check_live(direction: str, limit: int | None) -> None:
 
 
 async def tail_stream(
-    call: Call, selection: EventFilter, start: int, resumed: int | None
+    call: Call, selection: EventFilter, start: int, resumed: int | None, gaps: GapWatch | None
 ) -> web.StreamResponse:
     """Send a stream's events live, beginning at version `start`. The stream need not exist yet.
 
@@ -64,14 +66,16 @@ async def tail_stream(
     position, and not from `start`.
     """
     after = await _position_before(call, start) if resumed is None else resumed
-    return await _serve(call, _Tail(call, selection, after, call.stream_id, start).send)
+    return await _serve(call, _Tail(call, selection, after, gaps, call.stream_id, start).send)
 
 
-async def tail_all(call: Call, selection: EventFilter, after: int) -> web.StreamResponse:
+async def tail_all(
+    call: Call, selection: EventFilter, after: int, gaps: GapWatch | None
+) -> web.StreamResponse:
     """Send the events of all streams after the position `after`."""
     # Validate `after` before the response starts, while an error can still set the HTTP status.
     await call.store.require_reached(after, "after")
-    return await _serve(call, _Tail(call, selection, after).send)
+    return await _serve(call, _Tail(call, selection, after, gaps).send)
 
 
 async def push(call: Call, batches: AsyncGenerator[list[Delivered], None]) -> web.StreamResponse:
@@ -103,6 +107,9 @@ async def _position_before(call: Call, start: int) -> int:
         page = await call.store.streams.read_page(call.stream_id, start, 1, consistency="local")
     except StreamNotFound:
         return head
+    # If the event has been removed, every remaining one follows it, and the tail must find the gap.
+    if (page.begins_at or 0) > start:
+        return 0
     return page.events[0].position - 1 if page.events else head
 
 
@@ -174,11 +181,11 @@ async def _deliver(
     except ShuttingDown:
         raise
     except ShoalError as error:
-        # Damage is always reported, because a client that merely reconnects would meet it again without end.
-        is_damage = isinstance(error, DatabaseCorrupt)
-        if not response.prepared or (problems.status_of(error) == 500 and not is_damage):
+        # Damage and gaps are always reported, because a client that merely reconnects would meet them again.
+        is_lasting = isinstance(error, (DatabaseCorrupt, BeginningRemoved))
+        if not response.prepared or (problems.status_of(error) == 500 and not is_lasting):
             raise
-        if sends_end or is_damage:
+        if sends_end or is_lasting:
             writer.abort_if_partial()
             await response.write(event_source.end_block(problems.encode(error)))
         # NotFound means that the store was dropped, which the client learns when it reconnects.
@@ -193,12 +200,20 @@ class _Tail:
     """
 
     def __init__(
-        self, call: Call, selection: EventFilter, after: int, stream_id: str | None = None, start: int = 0
+        self,
+        call: Call,
+        selection: EventFilter,
+        after: int,
+        gaps: GapWatch | None,
+        stream_id: str | None = None,
+        start: int = 0,
     ) -> None:
         self._call = call
         self._open = partial(
-            call.store.streams.tail_pages, selection, stream_id=stream_id, consistency="local"
+            call.store.streams.tail_pages, selection, stream_id=stream_id, consistency="local", gaps=gaps
         )
+        self._gaps = gaps
+        self._told_removals = 0
         self._after = after
         self._start = start
         self._caught_up = False
@@ -225,6 +240,7 @@ class _Tail:
             positions, blocks = self._encoded(events)
             if not blocks and head is None:
                 continue
+            await self._tell_check(writer)
             sent = await writer.send(blocks)
             if sent < len(positions):
                 self._after = positions[sent] - 1
@@ -232,6 +248,16 @@ class _Tail:
             if head is not None and not self._caught_up:
                 self._caught_up = True
                 await writer.send([b'event: caught-up\nid: %d\ndata: {"position":%d}\n\n' % (head, head)])
+
+    async def _tell_check(self, writer: LiveWriter) -> None:
+        """At the start and after each removal, say from where a new connection need not look for gaps again."""
+        if self._gaps is None:
+            return
+        position, removals = self._gaps.checked
+        if removals != self._told_removals:
+            self._told_removals = removals
+            data = _encode({"position": position, "removals": self._gaps.accepted})
+            await writer.write_between_blocks(b"event: checked\nid: %d\ndata: %b\n\n" % (position, data))
 
     def _encoded(self, events: list[Event]) -> tuple[list[int], list[bytes]]:
         """Encode the events that this client should get. Return their positions and their SSE messages.

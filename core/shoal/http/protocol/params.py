@@ -116,6 +116,16 @@ ReadConsistency = Annotated[
 ]
 
 
+AcceptRemovals = Annotated[
+    str,
+    Meta(
+        pattern="^([0-9]+|existing)$",
+        description="The gaps that the read accepts: 0 for none, or the `removals` of an earlier response. A live tail "
+        "ends at any other gap, and also takes `existing`. Without this parameter, a live tail passes all gaps.",
+    ),
+]
+
+
 class ReadQuery(msgspec.Struct, frozen=True, kw_only=True):
     """These parameters set how up to date the response must be. A standalone node is always up to date."""
 

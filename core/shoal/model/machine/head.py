@@ -48,6 +48,11 @@ class Head(msgspec.Struct, frozen=True, gc=False):
         """The first readable version if the stream's oldest events were removed, otherwise None."""
         return self.visible_from if self.visible_from > self.recreated_from else None
 
+    @property
+    def removed_ids(self) -> int:
+        """The store's count of removed ids just after the stream's latest delete or cut, or 0."""
+        return 0 if self.deletion is None else self.deletion.total
+
     def versions_from(self, start: int | None, *, backward: bool) -> tuple[int, int]:
         """Return the lowest and the highest version that a read from `start` may return."""
         low, high = self.visible_from, self.version

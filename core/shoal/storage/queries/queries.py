@@ -28,7 +28,14 @@ from shoal.storage.queries.parked import (
 from shoal.storage.queries.placeholders import count_placeholders, is_placeholder
 from shoal.storage.queries.places import first_possible, next_position
 from shoal.storage.queries.related import related_rows
-from shoal.storage.queries.removals import cut_streams, has_cut, has_deleted_streams, removable, removed_names
+from shoal.storage.queries.removals import (
+    cut_streams,
+    has_cut,
+    has_deleted_streams,
+    last_cut,
+    removable,
+    removed_names,
+)
 from shoal.storage.queries.retention import (
     changed_streams,
     few_streams,
@@ -80,6 +87,7 @@ __all__ = [
     "is_placeholder",
     "joined_payloads",
     "last_beyond",
+    "last_cut",
     "last_event_us",
     "last_ids",
     "matching_positions",

@@ -6,12 +6,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 import apsw
 
 from shoal.model.delivery.selectors import compile_selector
+from shoal.model.lost import LOST_STREAM
 from shoal.model.machine.commands import Definition
 from shoal.model.machine.removed_positions import ANY_EVENT, Removed, last_match
 from shoal.model.machine.sizes import EVENT_ROW_BYTES
@@ -20,6 +22,7 @@ from shoal.storage.extents import (
     no_payloads,
     reads,
 )
+from shoal.storage.filters import literal_start
 from shoal.storage.queries.placeholders import (
     has_placeholders,
 )
@@ -31,6 +34,7 @@ from shoal.storage.tables.deletions_db import has_deletions, last_removed
 from shoal.store.common.ports import Removable
 from shoal.types import (
     LOST_MARK,
+    MAX_VERSION,
     EventFilter,
     Query,
     QueryItem,
@@ -42,6 +46,17 @@ _SIZE = (  # SQL for `row_bytes`, but without the length of the stream id
 )
 _CUT_STREAMS: Final = "deletion d JOIN stream s ON s.id = d.stream WHERE d.life_from < s.visible_from"
 """A stream is *cut* if it has lost its oldest events since it was last created. A delete is not a cut."""
+_LAST_CUT: Final = f"""coalesce(
+    (SELECT position FROM event WHERE stream = s.id AND version = s.visible_from - 1),
+    (SELECT position FROM deleted_id WHERE stream = s.id AND version = s.visible_from - 1),
+    (SELECT position - 1 FROM event WHERE stream = s.id AND version = s.visible_from),
+    {MAX_VERSION}
+)"""  # noqa: S608 - a constant
+"""The position of the last removed event of the stream `s`, from the best source that remains.
+
+The event's own row has it until that row is reclaimed, and `deleted_id` until the id is forgotten. After that, the
+position before the first readable event is an upper bound.
+"""
 
 
 @reads(lambda _, stream_id, low, high: Extent(stream_id, (low, high)))
@@ -123,19 +138,31 @@ def cut_streams(connection: apsw.Connection, stream_pattern: str, after: int, co
     # With the kind "any", `last_removed` gives the highest position that was removed from the whole store.
     if not has_deletions(connection) or last_removed(connection, "any", "") <= after:
         return []
-    # The `coalesce` finds the position of the stream's last removed event, from the best source that remains:
-    # - The event's own row has it, until that row is reclaimed.
-    # - `deleted_id` has it, until the event's id is forgotten.
-    # - The position before the first readable event is an upper bound.
-    # - If nothing is known, `:after + 1` puts the stream into the result.
-    sql = f"""
-        SELECT s.name FROM {_CUT_STREAMS} AND {MATCHES_PATTERN} AND :after < coalesce(
-            (SELECT position FROM event WHERE stream = s.id AND version = s.visible_from - 1),
-            (SELECT position FROM deleted_id WHERE stream = s.id AND version = s.visible_from - 1),
-            (SELECT position - 1 FROM event WHERE stream = s.id AND version = s.visible_from),
-            :after + 1
-        )
-        LIMIT :count
-    """  # noqa: S608 - constants
+    sql = f"SELECT s.name FROM {_CUT_STREAMS} AND {MATCHES_PATTERN} AND {_LAST_CUT} > :after LIMIT :count"  # noqa: S608 - constants
     found = connection.execute(sql, pattern_bindings(stream_pattern) | {"after": after, "count": count})
     return [name for (name,) in found]
+
+
+@reads(no_payloads)
+def last_cut(connection: apsw.Connection, pattern: str, selects: Callable[[str], bool], total: int) -> int:
+    """Return the last position at which a stream that `selects` accepts may lack an event, or 0.
+
+    All those streams but `LOST_STREAM` match `pattern`. Cuts whose total is below `total` do not count.
+    """
+    if not has_deletions(connection):
+        return 0
+    start = literal_start(pattern)
+    # CROSS JOIN fixes the order: the index of names finds the streams of a prefix, and most streams have no deletion.
+    # The byte FF never occurs in UTF-8, so it ends the range of names.
+    source = (
+        "stream s CROSS JOIN deletion d ON d.stream = s.id "
+        "WHERE (s.name >= :start AND s.name < :start || x'ff' OR s.name = :lost)"
+        if start
+        else "deletion d CROSS JOIN stream s ON s.id = d.stream WHERE d.life_from IS NOT NULL"
+    )
+    sql = (
+        f"SELECT s.name, {_LAST_CUT} FROM {source} "  # noqa: S608 - constants
+        "AND d.life_from < s.visible_from AND NOT s.tombstoned AND d.total >= :total"
+    )
+    found = connection.execute(sql, {"start": start, "lost": LOST_STREAM, "total": total})
+    return max((position for name, position in found if selects(name)), default=0)

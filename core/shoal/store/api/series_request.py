@@ -8,8 +8,7 @@ from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from typing import Final, NamedTuple
 
 from shoal.base.amounts import UNITS_US
-from shoal.base.caller_warnings import warn_caller
-from shoal.errors import InvalidRequest, SampledSeriesWarning
+from shoal.errors import InvalidRequest, Timeout
 from shoal.model.encoding.names import check_stream_id
 from shoal.model.series.calendar import Every, parse_every, parse_length, parse_shift
 from shoal.model.series.series import Fields, SeriesQuery, field_path
@@ -137,13 +136,11 @@ async def in_turns(points: Iterable[SeriesPoint]) -> list[SeriesPoint]:
     return found
 
 
-def warned_if_sampled(series: Series) -> Series:
-    """Issue a SampledSeriesWarning if `series` is not exact, and return it."""
-    if series.sampled:
-        warn_caller(
-            SampledSeriesWarning(
-                "the series is only a sample, so peaks may be missing and counts are too low: ask again in a few "
-                "seconds, or for a shorter range"
-            )
+def require_exact(series: Series, *, allow_sample: bool) -> Series:
+    """Return `series`. Raises Timeout if it is only a sample, and the caller does not accept that."""
+    if series.sampled and not allow_sample:
+        raise Timeout(
+            "the node has only a sample of this series, in which peaks may be missing and counts are too low: ask "
+            "again in a few seconds or for a shorter range, or pass allow_sample=True"
         )
     return series

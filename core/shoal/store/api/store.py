@@ -195,6 +195,7 @@ class Store(Protocol):
         increase: bool = False,
         time_mean: bool = False,
         consistency: Consistency | None = None,
+        allow_sample: bool = False,
     ) -> Series:
         """Return the minimum, maximum, mean, count and last value of a numeric field for each interval of time.
 
@@ -211,8 +212,8 @@ class Store(Protocol):
         - `time_mean` adds the mean in which each value counts until the next reading, and for 25 hours at most.
 
         The first request for a long series builds its summaries. An embedded store waits for them, and a remote store
-        asks again for 5 seconds, or for its `timeout_ms`. A result that is still only a sample has `sampled` set, and
-        issues a SampledSeriesWarning. Raises InvalidRequest.
+        asks again for 5 seconds, or for its `timeout_ms`. If the result is still only a sample, the call raises
+        Timeout. With `allow_sample`, it returns the sample, which has `sampled` set. Raises InvalidRequest.
         """
         # A body keeps the classes valid that implemented this interface before it had the method.
         message = f"{type(self).__name__} does not implement series"

@@ -6,18 +6,14 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Literal, Protocol, Self
 
-from msgspec.structs import replace
-
-from shoal.base.caller_warnings import warn_caller
-from shoal.errors import BeginningRemoved, RemovedEventsWarning, TruncatedReadWarning
 from shoal.model.reads.query import batch, query_filter, tags_filter, types_filter
 from shoal.model.time.timestamps import parse_timestamp
-from shoal.store.common.pages import follow, following, without_mark
-from shoal.store.common.spans import one_history
+from shoal.store.common.checks import flag
+from shoal.store.common.gaps import gap_after, gap_before
+from shoal.store.common.pages import event_bytes, follow, following, wants_all
 from shoal.types import (
     ANY_VERSION,
     DEFAULT_COUNT,
-    FROM_THE_START,
     NO_STREAM,
     Appended,
     AppendedMany,
@@ -101,27 +97,26 @@ class Streams(Protocol):
         since: Moment | None = None,
         until: Moment | None = None,
         consistency: Consistency | None = None,
+        allow_removed: bool = False,
     ) -> list[Event]:
-        """Return up to `count` events of a stream, beginning with version `start`.
+        """Return the events of a stream, beginning with version `start`, or at most `count` of them.
 
-        By default, a forward read starts at the first event and a backward read at the last. Without a `count`, at most
-        100 events are returned, with a TruncatedReadWarning if there are more. `count=None` reads all. `since` and
-        `until` select events by the time at which they happened. Raises StreamNotFound and StreamTombstoned.
+        By default, a forward read starts at the first event and a backward read at the last. `since` and `until` select
+        events by the time at which they happened. Raises StreamNotFound and StreamTombstoned.
 
-        A forward read of all events from version 0, without `since`, issues a RemovedEventsWarning if retention or
-        scavenging has removed some of them.
+        Without a `count`, the call returns all events, or raises InvalidRequest if there are more than 10,000, or more
+        than 32 MiB. `count=None` has no limit.
+
+        If retention or scavenging has removed events, a read of all events raises BeginningRemoved, and so does a read
+        that continues from `start` into the gap. `allow_removed` accepts the gap. A read of the first or the latest
+        `count` events, or one with `since`, returns what there is.
         """
-        events, begins_at = await self._read_stream(
-            stream_id, start, count, direction, since, until, consistency
-        )
-        if begins_at and count is None and not start and since is None and direction == "forward":
-            warn_caller(
-                RemovedEventsWarning(
-                    f"the first events of {stream_id!r} were removed, so this is not its whole history: use "
-                    "`store.load` to compute a state, or pass `since` or a `count` to read what remains"
-                )
-            )
-        return events
+        allow_removed = flag("allow_removed", allow_removed)
+        found = await self._read_stream(stream_id, start, count, direction, since, until, consistency)
+        continues = start is not None and (start > 0 if direction == "forward" else start < found.version)
+        if found.begins_at and not allow_removed and since is None and (continues or wants_all(count)):
+            raise gap_before(stream_id, found.begins_at)
+        return found.events
 
     async def read_page(
         self,
@@ -149,19 +144,18 @@ class Streams(Protocol):
         direction: Direction = "forward",
         *,
         consistency: Consistency | None = None,
+        allow_removed: bool = False,
     ) -> list[Event]:
         """Return the events of a stream that happened at or before `until`, to reconstruct an earlier state.
 
         `count` limits the number of events. Raises StreamNotFound, and BeginningRemoved if the first events of the
-        stream were removed. Use `read` to get the remaining events in that case.
+        stream were removed, unless `allow_removed` is set.
         """
-        events, begins_at = await self._read_stream(
-            stream_id, None, count, direction, None, until, consistency
-        )
-        # A backward read that got all `count` events did not need the removed ones.
-        if begins_at and (direction == "forward" or count is None or len(events) < count):
-            raise BeginningRemoved(stream_id, begins_at)
-        return events
+        allow_removed = flag("allow_removed", allow_removed)
+        found = await self._read_stream(stream_id, None, count, direction, None, until, consistency)
+        if found.begins_at and not allow_removed:
+            raise gap_before(stream_id, found.begins_at)
+        return found.events
 
     async def read_range(
         self,
@@ -178,13 +172,22 @@ class Streams(Protocol):
             stream_id, None, count, direction, since=since, until=until, consistency=consistency
         )
 
-    async def version_at(self, stream_id: str, at: Moment, *, consistency: Consistency | None = None) -> int:
+    async def version_at(
+        self,
+        stream_id: str,
+        at: Moment,
+        *,
+        consistency: Consistency | None = None,
+        allow_removed: bool = False,
+    ) -> int:
         """Return the highest version among the events that happened at or before the time `at`.
 
-        Returns -1 if there is no such event. Raises StreamNotFound.
+        Returns -1 if there is no such event. Raises StreamNotFound, and BeginningRemoved if the event may have been
+        removed, unless `allow_removed` is set.
         """
-        latest = await self.read(
-            stream_id, None, 1, "backward", until=parse_timestamp(at, "at"), consistency=consistency
+        until = parse_timestamp(at, "at")
+        latest = await self.read_until(
+            stream_id, until, 1, "backward", consistency=consistency, allow_removed=allow_removed
         )
         return latest[0].version if latest else NO_STREAM
 
@@ -197,10 +200,17 @@ class Streams(Protocol):
         since: Moment | None = None,
         until: Moment | None = None,
         consistency: Consistency | None = None,
+        allow_removed: bool = False,
     ) -> list[Event]:
-        """Return the events of all streams after position `after`, ordered by position. `count` works as in `read`."""
+        """Return the events of all streams after position `after`, ordered by position.
+
+        `count` and `allow_removed` work as in `read`, and a read continues if it has an `after` above 0.
+        """
         selection = EventFilter(since=since, until=until)
-        return await self._read_selected(selection, after, count, direction, consistency)
+        found = await self._read_selected(
+            selection, after, count, direction, consistency, allow_removed=allow_removed
+        )
+        return found.events
 
     async def read_by_event_types(
         self,
@@ -211,14 +221,20 @@ class Streams(Protocol):
         since: Moment | None = None,
         until: Moment | None = None,
         consistency: Consistency | None = None,
+        allow_removed: bool = False,
     ) -> list[Event]:
         """Return the events after position `after` that have any of `types`, ordered by position.
 
-        `count` works as in `read`. Instead of a number, `count` may be a mapping of options: `after`, and the number of
-        events as `count`, `limit` or `batch_size`. Raises InvalidRequest if `types` is empty.
+        `count` and `allow_removed` work as in `read_all`. Instead of a number, `count` may be a mapping of options:
+        `after`, and the number of events as `count`, `limit` or `batch_size`. Raises InvalidRequest if `types` is
+        empty.
         """
         selection = types_filter(types, since, until)
-        return await self._read_selected(selection, *batch(count, after), "forward", consistency)
+        after, count = batch(count, after)
+        found = await self._read_selected(
+            selection, after, count, "forward", consistency, allow_removed=allow_removed
+        )
+        return found.events
 
     async def read_by_tags(
         self,
@@ -230,53 +246,39 @@ class Streams(Protocol):
         since: Moment | None = None,
         until: Moment | None = None,
         consistency: Consistency | None = None,
+        allow_removed: bool = False,
     ) -> list[Event]:
         """Return the events after position `after` that have any or all of `tags`, ordered by position.
 
-        `count` works as in `read`. Raises InvalidRequest if `tags` is empty.
+        `count` and `allow_removed` work as in `read_all`. Raises InvalidRequest if `tags` is empty.
         """
         selection = tags_filter(tags, match, since, until)
-        return await self._read_selected(selection, after, count, "forward", consistency)
+        found = await self._read_selected(
+            selection, after, count, "forward", consistency, allow_removed=allow_removed
+        )
+        return found.events
 
     async def query(
         self,
         query: Query,
-        after: int | None = FROM_THE_START,
+        after: int | None = 0,
         count: int | None = DEFAULT_COUNT,
         *,
         since: Moment | None = None,
         until: Moment | None = None,
         consistency: Consistency | None = None,
         history: str | None = None,
+        allow_removed: bool = False,
     ) -> EventsPage:
-        """Return a page of the events that match `query`, ordered by position. `count=None` reads all.
+        """Return the events after position `after` that match `query`, ordered by position, as one page.
 
-        A call with neither `after` nor `count` issues a TruncatedReadWarning if the page leaves out a match. For a
-        `Condition`, pass the page's `next` as `after`: the append then fails if any match was not read. The other
-        arguments work as in `read_events`.
+        `count` and `allow_removed` work as in `read_all`, and `history` as in `read_events`. For a `Condition`, pass
+        the page's `next` as `after`: the append then fails if any match was not read.
         """
         selection = query_filter(query, since, until)
-        with one_history():
-            # The defaults are marked by a subclass of int, which `without_mark` turns into a plain int.
-            page = await self.read_events(
-                selection, without_mark(after), without_mark(count), consistency=consistency, history=history
-            )
-            # The defaults are special objects, so `is` tells them from equal numbers that the caller has passed.
-            if not (after is FROM_THE_START and count is DEFAULT_COUNT and page.next < page.head):
-                return page
-            # A page can be short, for example while the rows of a deleted stream still wait for their removal.
-            room = DEFAULT_COUNT - len(page.events)
-            later = await self._read_selected(selection, page.next, room + 1, "forward", consistency)
-        more = [each for each in later if each.position <= page.head]
-        if len(more) <= room:
-            return replace(page, events=[*page.events, *more], next=page.head) if more else page
-        warn_caller(
-            TruncatedReadWarning(
-                f"no count was given, so the query was truncated to {len(page.events)} events: pass count=None "
-                "to read all, or begin with after=0 and continue with after=page.next"
-            )
+        return await self._read_selected(
+            selection, after, count, "forward", consistency, history, allow_removed=allow_removed
         )
-        return page
 
     async def read_events(
         self,
@@ -287,11 +289,13 @@ class Streams(Protocol):
         *,
         consistency: Consistency | None = None,
         history: str | None = None,
+        allow_removed: bool = False,
+        accept_removals: int = 0,
     ) -> EventsPage:
         """Return a page of the events that match `selection`, from all streams, after position `after`.
 
-        `count=None` reads all, and issues a RemovedEventsWarning if that is the whole history of a query, and matching
-        events may have been removed.
+        A page reports removed events in `removed_through`, apart from those that `accept_removals` names. `count=None`
+        reads all, and then raises BeginningRemoved as `read_all` does, unless `allow_removed` is set.
 
         A saved position can become invalid, for example if the store is restored from a backup. To detect that, save
         the id `Store.history` with the position and pass it as `history`. Raises OtherHistory if the id has changed.
@@ -305,6 +309,7 @@ class Streams(Protocol):
         stream_id: str | None = None,
         *,
         history: str | None = None,
+        allow_removed: bool = False,
     ) -> Tail:
         """Yield the stored events after position `after`, and then new events as they are appended.
 
@@ -313,6 +318,9 @@ class Streams(Protocol):
         event. With `stream_id`, only events of that stream are yielded, and StreamTombstoned is raised if the stream is
         deleted permanently. `history` works as in `read_events`. After a wait that was cancelled or timed out, the
         iteration continues with the next event.
+
+        The tail raises BeginningRemoved if retention or scavenging has removed events that it has yet to yield, unless
+        `allow_removed` is set. With `after=0` or `since`, it accepts the gaps that exist when it begins.
 
         An event is new if it is appended after this call. Only `shoal.connect` with `await` cannot ask its node during
         the call. Write `async with store.streams.tail(...) as events` there, or the tail starts at the first `anext`.
@@ -450,14 +458,41 @@ class Streams(Protocol):
         count: int | None,
         direction: Direction,
         consistency: Consistency | None,
-    ) -> list[Event]:
+        history: str | None = None,
+        *,
+        allow_removed: bool,
+    ) -> EventsPage:
+        """Return the pages of a read across streams as one page. Raises BeginningRemoved."""
+        allow_removed = flag("allow_removed", allow_removed)
         level = await self._page_consistency(consistency)
+        first: EventsPage | None = None
+        last: EventsPage
+        removed = 0
 
         async def read(at: int | None, left: int) -> tuple[list[Event], int | None]:
-            page = await self.read_events(selection, at, left, direction, consistency=level)
-            return page.events, following(page, direction)
+            nonlocal first, last, removed
+            accepted = 0 if first is None else first.removals
+            last = await self.read_events(
+                selection, at, left, direction, consistency=level, history=history, accept_removals=accepted
+            )
+            if direction == "backward":
+                continues = after is not None and after <= last.head
+                # A backward read loses only its end to a later removal, as if it had begun after that.
+                is_accepted = selection.since is not None or not (continues or wants_all(count))
+            else:
+                is_accepted = first is None and (
+                    selection.since is not None or not (after or wants_all(count))
+                )
+            if last.removed_through and not (allow_removed or is_accepted):
+                raise gap_after(last.next - 1 if direction == "backward" else at or 0, last.removed_through)
+            first = first or last
+            removed = max(removed, last.removed_through or 0)
+            return last.events, following(last, direction)
 
-        return await follow(read, after, count)
+        events = await follow(read, after, count, event_bytes)
+        return EventsPage(
+            events, last.head, last.next, removed or last.removed_through, (first or last).removals
+        )
 
     async def _read_stream(
         self,
@@ -468,62 +503,38 @@ class Streams(Protocol):
         since: Moment | None,
         until: Moment | None,
         consistency: Consistency | None,
-    ) -> tuple[list[Event], int | None]:
-        """Return the events, and the stream's first version if the read came upon removed events."""
+    ) -> StreamPage:
+        """Return the pages of a stream as one page, which has `begins_at` only if the read came upon removed events."""
         level = await self._page_consistency(consistency)
-        begins_at: int | None
         is_dense = since is None and until is None
         # An event is removed only once. If a node's pages have a lasting gap, the read must still end.
         missed: list[int | None] = [start]
+        page: StreamPage
+        begins_at: int | None
 
         async def read(at: int | None, left: int) -> tuple[list[Event], int | None]:
-            nonlocal begins_at
+            nonlocal page, begins_at
             page = await self.read_page(
                 stream_id, at, left, direction, since=since, until=until, consistency=level
             )
+            is_past = direction == "forward" and (page.begins_at or 0) > (at or 0)
             # The previous page has named `at` as its next version, so that event was readable then.
-            if is_dense and at not in missed and not (page.events and page.events[0].version == at):
+            if at not in missed and (
+                is_past or (is_dense and not (page.events and page.events[0].version == at))
+            ):
                 missed.append(at)
                 raise _Overtaken
-            if page.begins_at and (direction == "backward" or page.begins_at > (at or 0)):
+            # A backward read that gets all the events that it has asked for does not need the removed ones.
+            is_short = page.next is None and (wants_all(count) or len(page.events) < left)
+            if is_past or (direction == "backward" and is_short):
                 begins_at = page.begins_at
             return page.events, page.next
 
         while True:
             begins_at = None
             with suppress(_Overtaken):
-                return await follow(read, start, count), begins_at
-
-    async def _read_to_the_end(
-        self,
-        selection: EventFilter,
-        after: int | None,
-        direction: Direction,
-        consistency: Consistency | None,
-        history: str | None,
-    ) -> EventsPage:
-        # The stores' `read_events` calls this for `count=None`, to get all pages joined into one.
-        level = await self._page_consistency(consistency)
-        pages: list[EventsPage] = []
-
-        async def read(at: int | None, left: int) -> tuple[list[Event], int | None]:
-            pages.append(
-                await self.read_events(selection, at, left, direction, consistency=level, history=history)
-            )
-            return pages[-1].events, following(pages[-1], direction)
-
-        events = await follow(read, after, None)
-        last = pages[-1]
-        # If no page reports a removal, the last page says whether there was none (0) or that is unknown (None).
-        removed = max(page.removed_through or 0 for page in pages) or last.removed_through
-        if removed and not after and selection.since is None:
-            warn_caller(
-                RemovedEventsWarning(
-                    "events that may have matched the query were removed, so this may not be its whole history: pass "
-                    "`since` or a `count` to read what remains"
-                )
-            )
-        return EventsPage(events, last.head, last.next, removed)
+                events = await follow(read, start, count, event_bytes)
+                return StreamPage(stream_id, page.version, events, page.next, begins_at)
 
     async def _page_consistency(self, consistency: Consistency | None) -> Consistency | None:
         """Return the consistency level to use for each page of a read that spans several pages."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Protocol
 
 from shoal.store.common import causation_diagrams
-from shoal.store.common.causation_walk import MAX_EVENTS, Chain, Graph, TracedEvent
-from shoal.types import Consistency, Event
+from shoal.store.common.causation_walk import Chain, Graph, TracedEvent
+from shoal.types import DEFAULT_COUNT, Consistency, Event
 
 
 class Causation(Protocol):
@@ -40,10 +40,13 @@ class Causation(Protocol):
         event_id: str,
         stream_id: str | None = None,
         *,
-        limit: int = MAX_EVENTS,
+        limit: int = DEFAULT_COUNT,
         consistency: Consistency | None = None,
     ) -> Chain:
-        """Return the events from the root cause to this event: at most `limit`, and never more than 10,000."""
+        """Return the events from the root cause to this event: at most `limit`, and never more than 10,000.
+
+        Without a `limit`, the call raises InvalidRequest instead of returning a truncated chain.
+        """
 
     async def get_correlated(
         self, correlation_id: str, *, count: int | None = None, consistency: Consistency | None = None
@@ -55,13 +58,13 @@ class Causation(Protocol):
         event_id: str,
         stream_id: str | None = None,
         *,
-        limit: int = MAX_EVENTS,
+        limit: int = DEFAULT_COUNT,
         consistency: Consistency | None = None,
     ) -> Graph:
         """Return a graph of the event's root cause and of all events that follow from that cause.
 
-        `limit` is the maximum number of events, and is capped at 10,000. If no event has the id `event_id`, the id is
-        treated as a correlation id. The graph then contains the events with that correlation id.
+        `limit` works as in `get_chain`. If no event has the id `event_id`, the id is treated as a correlation id.
+        The graph then contains the events with that correlation id.
         """
 
     def to_dot(self, graph: Graph) -> str:

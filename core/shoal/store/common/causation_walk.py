@@ -5,17 +5,17 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable, Iterator
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
 import msgspec
 
 from shoal.accel import graph
 from shoal.base.ids import unpack
-from shoal.errors import Ambiguous, NotFound
+from shoal.errors import Ambiguous, InvalidRequest, NotFound
 from shoal.model.machine.sizes import row_bytes
 from shoal.model.reads.related_ids import CAUSATION, CORRELATION, related_ids
 from shoal.model.rows import EVENT_ID, METADATA, METADATA_TYPE, POSITION, STREAM_ID, VERSION, Row
-from shoal.types import MAX_VERSION, Event
+from shoal.types import MAX_VERSION, DefaultCount, Event
 
 MAX_EVENTS: Final = 10_000
 """The maximum number of events in a causation chain or graph, and therefore also its maximum depth."""
@@ -275,3 +275,17 @@ class Walk:
                 return
             if (cause := self._resolve(row)) is not None:
                 self._causes[row[POSITION]] = cause
+
+
+_Trace = TypeVar("_Trace", Chain, Graph)
+
+
+def require_whole(found: _Trace, limit: int) -> _Trace:
+    """Return a chain or a graph. Raises InvalidRequest if it is truncated, and the caller has given no limit."""
+    if found.truncated and isinstance(limit, DefaultCount):
+        raise InvalidRequest(
+            f"the result has more than {MAX_EVENTS:,} events, or more bytes than the node's limits.page_bytes: pass a "
+            "limit to get its first part, or walk it with get_cause and get_effects",
+            pointer="limit",
+        )
+    return found

@@ -6,8 +6,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing
 from typing import Any, Final, TypeVar
 
-from shoal.base.caller_warnings import warn_caller
-from shoal.errors import TruncatedReadWarning
+from shoal.errors import InvalidRequest
 from shoal.model.machine.sizes import row_bytes
 from shoal.model.rows import Row
 from shoal.store.common.spans import one_history
@@ -19,43 +18,62 @@ Cursor = TypeVar("Cursor")
 
 PAGE_OF_ALL: Final = 10_000
 """The page size for reading everything."""
+DEFAULT_BYTES: Final = 32 * 1024 * 1024
+"""How much data and metadata a read without a count returns at most."""
 
 
 async def follow(
-    read: Callable[[Cursor, int], Awaitable[tuple[list[T], Cursor | None]]], start: Cursor, count: int | None
+    read: Callable[[Cursor, int], Awaitable[tuple[list[T], Cursor | None]]],
+    start: Cursor,
+    count: int | None,
+    size: Callable[[T], int] = lambda _: 0,
 ) -> list[T]:
     """Read pages until `count` items are collected, or all items if `count` is None.
 
-    `read(cursor, count)` returns a page, which may be short, and the next cursor, which is None at the end. Issues a
-    TruncatedReadWarning if `count` is a DefaultCount and more items exist.
+    `read(cursor, count)` returns a page, which may be short, and the next cursor, which is None at the end. If `count`
+    is a DefaultCount, return all items, or raise InvalidRequest if they are more than that, or have too large a `size`.
     """
-    # A `DefaultCount` is an int whose type marks it as a default, so the caller may not know that there is a limit.
     is_default = isinstance(count, DefaultCount)
-    count = without_mark(count)
+    # One further item shows that there are too many.
+    most = count + 1 if isinstance(count, DefaultCount) else count
+    found: list[T] = []
+    found_bytes = 0
+    cursor = start
     # All pages must come from one history, because a cursor may mean other events after a remote store is restored.
     with one_history():
-        found, cursor = await read(start, PAGE_OF_ALL if count is None else count)
-        while cursor is not None and (count is None or len(found) < count):
-            before = cursor
-            more, cursor = await read(before, PAGE_OF_ALL if count is None else count - len(found))
-            found += more
-            if cursor == before:  # the cursor did not advance, so the loop would never end
+        while True:
+            # The first page gets the caller's count as it is, because `read` checks its type.
+            left = PAGE_OF_ALL if most is None else most - len(found) if found else most
+            page, later = await read(cursor, left)
+            found += page
+            if is_default:
+                found_bytes += sum(map(size, page))
+                if len(found) == most or found_bytes > DEFAULT_BYTES:
+                    raise _too_much(
+                        f"{count:,} events" if len(found) == most else f"{DEFAULT_BYTES >> 20} MiB"
+                    )
+            # A cursor that does not advance would never end the loop.
+            if later is None or later == cursor or (most is not None and len(found) >= most):
                 return found
-        # A next-page cursor does not prove that more items match, so try to read one more item before warning.
-        is_cut = is_default and cursor is not None and await follow(read, cursor, 1)
-    if is_cut:
-        warn_caller(
-            TruncatedReadWarning(
-                f"no count was given, so the read was truncated to {count} events: pass "
-                "count=None (batch_size=None in shoal.gateway) to read all, or the number that you want"
-            )
-        )
-    return found
+            cursor = later
 
 
-def without_mark(argument: int | None) -> int | None:
-    """Return a default argument as a plain number."""
-    return int(argument) if isinstance(argument, DefaultCount) else argument
+def _too_much(limit: str) -> InvalidRequest:
+    return InvalidRequest(
+        f"the read has no count, and its result exceeds {limit}: pass the count that you want, or count=None to read "
+        "all (in shoal.gateway, batch_size)",
+        pointer="count",
+    )
+
+
+def event_bytes(event: Event) -> int:
+    """Return the size of an event's data and metadata."""
+    return len(event.data_raw) + len(event.metadata_raw or b"")
+
+
+def wants_all(count: int | None) -> bool:
+    """Return whether a read with this count asks for everything."""
+    return count is None or isinstance(count, DefaultCount)
 
 
 async def first_survivor(read: Callable[[int], Awaitable[list[Event]]]) -> Event | None:

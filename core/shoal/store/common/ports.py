@@ -615,6 +615,12 @@ class Queries(Protocol):
     def cut_streams(self, connection: Any, stream_pattern: str, after: int, count: int) -> list[str]:
         """Return up to `count` streams from which retention or scavenging may have removed events after a position."""
 
+    def last_cut(self, connection: Any, pattern: str, selects: Callable[[str], bool], total: int) -> int:
+        """Return the last position at which a stream that `selects` accepts may lack an event, or 0.
+
+        `pattern` narrows the search for those streams. Cuts whose total is below `total` do not count.
+        """
+
     def parked_between(self, connection: Any, stream_id: str, first: int, end: int) -> dict[str, int]:
         """Count each subscription's parked events among a stream's versions from `first` to `end - 1`."""
 

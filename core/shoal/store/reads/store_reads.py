@@ -10,20 +10,18 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import Final
+
+from msgspec.structs import replace
 
 from shoal.model.machine.sizes import row_bytes
-from shoal.model.reads.query import compile_filter, scope_of
 from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
 from shoal.store.common.pages import take
 from shoal.store.common.ports import Bounds
 from shoal.store.pipeline.context import StoreContext
+from shoal.store.reads.gaps import removals, removed_after
 from shoal.store.reads.stream_reads import TAIL_BYTES, TAIL_PAGE
 from shoal.store.state.memory import StoreMemory
-from shoal.types import MAX_VERSION, Event, EventFilter, EventsPage, Query, QueryItem
-
-PATTERNS_REMEMBERED: Final = 100
-_ANY_EVENT: Final = Query((QueryItem(),))
+from shoal.types import Event, EventFilter, EventsPage
 
 
 async def read_forward(
@@ -61,49 +59,25 @@ async def read_forward(
     return EventsPage([Event.of_row(row) for row in rows], head, max(reached, after))
 
 
-async def read_with_removals(
-    context: StoreContext, selection: EventFilter, after: int, count: int
+async def read_page(
+    context: StoreContext,
+    selection: EventFilter,
+    after: int | None,
+    count: int,
+    accepted: int,
+    *,
+    backward: bool,
 ) -> EventsPage:
-    """Read forward, and for a query also say whether matching events may have been removed."""
-    page = await read_forward(context, selection, after, count, context.limits.page_bytes)
-    memory = context.memory
-    if selection.query is None:
-        return page
-    # Types and tags are recorded for the whole store, so a token for some streams must not probe them.
-    query = _ANY_EVENT if scope_of(selection) else selection.query
-    # `removed` is the last position at which a removed event may have matched. It tells the caller that the result may
-    # be incomplete. It is looked up after the read, so that a removal during the read is noticed too.
-    if after < memory.base:
-        removed = await context.reader.run(context.queries.removed_match, query, after, memory.removed)
+    """Read a page, and say whether selected events were removed, apart from the `accepted` removals."""
+    if backward:
+        page = await read_backward(context, selection, after, count)
     else:
-        removed = memory.removed_match(query, after)
-    if removed and await _are_streams_whole(context, selection, after):
-        removed = 0
-    return EventsPage(page.events, page.head, page.next, removed or 0)
-
-
-async def _are_streams_whole(context: StoreContext, selection: EventFilter, after: int) -> bool:
-    """Return whether the streams of the selection's pattern are known to lack no event after position `after`."""
-    pattern = selection.stream_pattern
-    # The query below searches either the system streams or the others, but not both.
-    if pattern is None or (selection.system and pattern.startswith(("*", "?"))):
-        return False
-    memory = context.memory
-    # The query scans all shortened streams, so the later pages of a long read reuse its result.
-    known = memory.whole_after
-    if known.get(pattern, MAX_VERSION) <= after:
-        return True
-    matches = compile_filter(EventFilter(stream_pattern=pattern, system=selection.system))
-    cut = [stream_id for stream_id in memory.cut_after(after) if matches(stream_id, "", ())]
-    # A deleted stream lacks nothing, but SQLite may not know of its delete yet.
-    deleted = {name for name in memory.hidden() if (head := memory.heads[name]) and head.begins_at is None}
-    cut += await context.reader.run(context.queries.cut_streams, pattern, after, len(deleted) + 1)
-    if not deleted.issuperset(cut):
-        return False
-    if len(known) >= PATTERNS_REMEMBERED:
-        known.clear()
-    known[pattern] = after
-    return True
+        page = await read_forward(context, selection, after or 0, count, context.limits.page_bytes)
+    if backward and after is not None and after <= page.next:
+        return page
+    now = removals(context.memory)
+    last = await removed_after(context, selection, page.next - 1 if backward else after or 0, accepted)
+    return replace(page, removed_through=last, removals=now) if last else page
 
 
 async def read_backward(

@@ -32,6 +32,7 @@ from shoal.store.common.causation_walk import (
     cause_of,
     effect_range,
     find,
+    require_whole,
 )
 from shoal.store.common.checks import check_range, page_size
 from shoal.store.common.pages import follow, take
@@ -39,7 +40,7 @@ from shoal.store.common.ports import Relation, Scope
 from shoal.store.common.read_limiter import ReadLimiter
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.series.scans import scan_view
-from shoal.types import MAX_VERSION, Consistency, Event, EventFilter
+from shoal.types import DEFAULT_COUNT, MAX_VERSION, Consistency, Event, EventFilter
 
 T = TypeVar("T")
 Page = tuple[list[Event], int | None]
@@ -124,28 +125,30 @@ class LocalCausation(Causation):
         event_id: str,
         stream_id: str | None = None,
         *,
-        limit: int = MAX_EVENTS,
+        limit: int = DEFAULT_COUNT,
         consistency: Consistency | None = None,
     ) -> Chain:
         self._check(event_id, stream_id)
         walk = self._walk(limit)
         await self._context.read_barrier(consistency)
-        return await self._read(lambda lookups: walk(lookups).chain(find(lookups, event_id, stream_id)))
+        chain = await self._read(lambda lookups: walk(lookups).chain(find(lookups, event_id, stream_id)))
+        return require_whole(chain, limit)
 
     async def build_graph(
         self,
         event_id: str,
         stream_id: str | None = None,
         *,
-        limit: int = MAX_EVENTS,
+        limit: int = DEFAULT_COUNT,
         consistency: Consistency | None = None,
     ) -> Graph:
         self._check(event_id, stream_id)
         walk = self._walk(limit)
         await self._context.read_barrier(consistency)
-        return await self._read(
+        graph = await self._read(
             lambda lookups: _with_placeholders(walk(lookups).graph(event_id, stream_id), lookups, limit)
         )
+        return require_whole(graph, limit)
 
     def _check(self, event_id: str, stream_id: str | None) -> None:
         check_event_id(event_id, self._limits)

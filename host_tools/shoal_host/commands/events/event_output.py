@@ -12,17 +12,18 @@ from typing import Any, Final, Self
 
 import click
 
-from shoal.errors import StreamNotFound
+from shoal.errors import BeginningRemoved, StreamNotFound
 from shoal.model.event_json import event_fields
 from shoal.store.api import Store
-from shoal.types import MAX_VERSION, CaughtUp, Event, EventFilter, StreamPage
+from shoal.types import MAX_VERSION, CaughtUp, Event, EventFilter
 from shoal_host.arguments.csv_format import bom_option
 from shoal_host.arguments.options import Target, with_options, with_store
 from shoal_host.event_files.csv_export import EventTable
+from shoal_host.terminal.listings import JsonList, most
 from shoal_host.terminal.output import note, note_connection, print_event, print_json, print_verbatim
 
 PAGE: Final = 1_000
-DEFAULT_COUNT: Final = 100
+ON_TERMINAL: Final = 100
 
 
 def csv_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -46,19 +47,19 @@ def _redirected_to() -> Path | None:
 
 
 class EventOutput:
-    """Prints events one per line as they arrive, or collects them for one JSON document or CSV table."""
+    """Prints events one per line as they arrive, or as one JSON document, or collects them for a CSV table."""
 
     def __init__(self, count: int | None, *, as_json: bool, as_csv: bool, bom: bool) -> None:
         if as_csv and as_json:
             raise click.UsageError("--csv and --json exclude each other")
         if bom and not as_csv:
             raise click.UsageError("--bom applies only to a table: add --csv")
-        self.limit = count or (MAX_VERSION if as_csv else DEFAULT_COUNT)
+        self.limit = most(count, MAX_VERSION if as_csv else ON_TERMINAL)
         self._count_given = count is not None
         self._as_json = as_json
         self._as_csv = as_csv
         self._bom = bom
-        self._events: list[Event] = []
+        self._json = JsonList("events")
         # The columns are known only after the last event, so the rows wait in a temporary file. If possible, that lies
         # beside the output, on the disk that must have room for the table anyway.
         self._table = EventTable(_redirected_to())
@@ -74,7 +75,7 @@ class EventOutput:
         """Print or collect the events of one page."""
         self._found |= bool(events)
         if self._as_json:
-            self._events += events
+            self._json.add(map(event_fields, events))
         elif self._as_csv:
             self._table.take(events)
         else:
@@ -82,12 +83,12 @@ class EventOutput:
                 print_event(event)
 
     def finish(self, document: dict[str, Any], more: str | None) -> None:
-        """Print the collected events. With --json they are added to `document`.
+        """Print the collected events. With --json, `document` has the other fields.
 
         `more` is a hint that tells the user how to get the next page.
         """
         if self._as_json:
-            print_json(document | {"events": [event_fields(event) for event in self._events]})
+            self._json.finish(document)
         elif self._as_csv:
             # The byte order mark, and the note that recommends it, are for Excel, and of no use on a terminal.
             to_file = not sys.stdout.isatty()
@@ -101,10 +102,14 @@ class EventOutput:
             note("no event was found")
 
 
-def note_removed(page: StreamPage) -> None:
-    """Tell the user if the first events of the page's stream were removed."""
-    if page.begins_at is not None:
-        note(f"the events before version {page.begins_at} were removed by retention or scavenging")
+def note_removed(first_version: int) -> None:
+    """Tell the user that the output lacks the events of a stream before this version."""
+    note(f"the events before version {first_version} were removed by retention or scavenging")
+
+
+def note_gap(position: int) -> None:
+    """Tell the user that the output may lack selected events up to this position."""
+    note(f"events up to position {position} may be missing, because retention or scavenging has removed some")
 
 
 def print_live(
@@ -129,15 +134,33 @@ def print_live(
 async def live_events(
     store: Store, selection: EventFilter, after: int | None, stream_id: str | None
 ) -> AsyncIterator[Event]:
-    """Yield the events after a position, and new ones as they arrive."""
+    """Yield the remaining events after a position, and new ones as they arrive. Tell the user of each gap."""
+    streams = store.streams
+    # A tail from the beginning accepts the gaps that there are, so the user must learn of them here.
+    wants_all = after == 0 and selection.since is None
     if stream_id is not None:
         # This read raises an error if the stream was deleted permanently. If the stream does not exist yet, the loop
         # below waits for it.
         with suppress(StreamNotFound):
-            page = await store.streams.read_page(stream_id, None, 1)
-            # The user has asked for the whole stream, and so should learn if its beginning is gone.
-            if after == 0 and selection.since is None:
-                note_removed(page)
-    async for item in store.streams.tail(selection, after, stream_id):
-        if not isinstance(item, CaughtUp):
-            yield item
+            if (begins_at := (await streams.read_page(stream_id, None, 1)).begins_at) and wants_all:
+                note_removed(begins_at)
+    elif wants_all and (last := (await streams.read_events(selection, 0, 1)).removed_through):
+        note_gap(last)
+    # A tail that accepts gaps does not report them, so it runs only until it has passed the known one.
+    gap_end = 0
+    while True:
+        try:
+            async with streams.tail(selection, after, stream_id, allow_removed=bool(gap_end)) as items:
+                async for item in items:
+                    after = item.position
+                    if not isinstance(item, CaughtUp):
+                        yield item
+                    if gap_end and after >= gap_end:
+                        gap_end = 0
+                        break
+        except BeginningRemoved as gap:
+            gap_end = gap.facts["position"]
+            if gap.stream_id:
+                note_removed(gap.first_version)
+            else:
+                note_gap(gap_end)

@@ -218,10 +218,10 @@ async def _is_disordered(store: Store, stream: StreamInfo, policy: RetentionPoli
         # Two events stand for those that get removed: the stream's first one (a `start` of None), and the last one
         # before `kept_from`. For each, look for a kept event with a higher version and an earlier time.
         for start in {None, kept_from - 1 if kept_from else None}:
-            for event in await store.streams.read(stream.stream_id, start, 1):
+            for event in await store.streams.read(stream.stream_id, start, 1, allow_removed=True):
                 until = timestamp(max(EARLIEST_US, event.clock_us - JITTER_US))
                 kept_older = await store.streams.read(
-                    stream.stream_id, max(kept_from, event.version + 1), 1, until=until
+                    stream.stream_id, max(kept_from, event.version + 1), 1, until=until, allow_removed=True
                 )
                 if any(not each.lost for each in kept_older):
                     return True

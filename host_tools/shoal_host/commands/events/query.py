@@ -10,7 +10,8 @@ from shoal.types import MAX_VERSION, Direction, EventFilter, EventsPage
 from shoal_host.arguments.options import Target, examples, target_options, with_store
 from shoal_host.arguments.selection import selection_options
 from shoal_host.arguments.times import until_option, warn_if_reversed
-from shoal_host.commands.events.event_output import PAGE, EventOutput, csv_options
+from shoal_host.commands.events.event_output import ON_TERMINAL, PAGE, EventOutput, csv_options, note_gap
+from shoal_host.terminal.listings import count_option
 from shoal_host.terminal.progress import ProgressBar
 
 
@@ -30,7 +31,7 @@ from shoal_host.terminal.progress import ProgressBar
     metavar="POSITION",
     help="Events after this position (backward: before it).",
 )
-@click.option("--count", type=click.IntRange(1), help="Maximum number of events.  [default: 100]")
+@count_option("events", ON_TERMINAL)
 @click.option("--backward", is_flag=True, help="Show the newest first.")
 @csv_options
 @target_options
@@ -51,7 +52,8 @@ def query(
     An event must have one of the given types and all of the given tags, or any of the tags with --any-tag.
     Without options, every event matches.
 
-    With --json it prints one document: {"events", "head", "next"}; pass "next" as --after to get the next page.
+    With --json it prints one document: {"events", "head", "next", "removed_through"?}. Pass "next" as --after to get
+    the next page. "removed_through" is the last position at which a selected event may have been removed.
     """
     warn_if_reversed(selection.since, until)
     direction: Direction = "backward" if backward else "forward"
@@ -59,21 +61,29 @@ def query(
     with EventOutput(count, as_json=as_json, as_csv=as_csv, bom=bom) as output:
 
         async def pages(store: Store) -> EventsPage:
-            page = await store.streams.read_events(selection, after, min(PAGE, output.limit), direction)
+            """Print the pages, and return the last one with the gaps of all."""
+            at = after
+            removed = 0
             with ProgressBar("reading") as work:
                 while True:
+                    left = min(PAGE, output.limit - work.done)
+                    page = await store.streams.read_events(selection, at, left, direction)
+                    removed = max(removed, page.removed_through or 0)
                     output.add(page.events)
                     work.advance(len(page.events))
-                    left = output.limit - work.done
-                    if left <= 0 or _at_end(page, direction):
-                        return page
-                    page = await store.streams.read_events(selection, page.next, min(PAGE, left), direction)
+                    if work.done >= output.limit or _at_end(page, direction):
+                        return msgspec.structs.replace(page, removed_through=removed)
+                    at = page.next
 
         page = with_store(target, pages)
+        # The removed events are the oldest, so a read from a time asks only for what there is.
+        removed = page.removed_through if selection.since is None else 0
         output.finish(
-            {"events": [], "head": page.head, "next": page.next},
+            {"head": page.head, "next": page.next} | ({"removed_through": removed} if removed else {}),
             None if _at_end(page, direction) else f"there may be more: --after {page.next}",
         )
+        if removed:
+            note_gap(removed)
 
 
 def _at_end(page: EventsPage, direction: Direction) -> bool:

@@ -198,7 +198,13 @@ async def _old_events_left(store: Store, removed: Sequence[Scavenged], before_us
         # The stream may have been deleted or shortened in the meantime.
         with suppress(NotFound, StreamNotFound, StreamTombstoned):
             if await first_survivor(
-                partial(store.streams.read, each.stream_id, each.first_version + 1, until=until)
+                partial(
+                    store.streams.read,
+                    each.stream_id,
+                    each.first_version + 1,
+                    until=until,
+                    allow_removed=True,
+                )
             ):
                 young = await store.streams.read_event(each.stream_id, each.first_version)
                 notes.append(

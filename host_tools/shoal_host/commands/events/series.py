@@ -10,7 +10,6 @@ A node may answer with a sample while it summarises a long series. `_exact` repe
 from __future__ import annotations
 
 import time
-import warnings
 from collections.abc import Awaitable, Callable, Iterator
 from datetime import UTC, datetime, tzinfo
 from functools import partial
@@ -21,7 +20,7 @@ from msgspec.structs import replace
 
 from shoal.base.amounts import format_duration
 from shoal.base.csv_text import CsvWriter, wall_clock
-from shoal.errors import SampledSeriesWarning, Timeout
+from shoal.errors import Timeout
 from shoal.model.series.calendar import Every, parse_every
 from shoal.model.time.timestamps import EARLIEST_US, LATEST_US, Span
 from shoal.store.api import Series, SeriesPoint, Store
@@ -123,8 +122,7 @@ def series(
         read_part = partial(read, every=every, zone=zone, offset=offset, **measures)
         return await _in_parts(read_part, found, asked, calendar)
 
-    with ProgressBar("reading the series") as work, warnings.catch_warnings():
-        warnings.simplefilter("ignore", SampledSeriesWarning)
+    with ProgressBar("reading the series") as work:
         found: Series = with_store(target, fetch)
     if as_json:
         print_json(found)
@@ -150,7 +148,7 @@ async def _exact(read: _Read, work: ProgressBar, span: Span, **options: Any) -> 
     """Ask until the series is no sample. The client pauses between its requests."""
     since, until = (None if each in {EARLIEST_US, LATEST_US} else timestamp(each) for each in span)
     deadline_s = time.monotonic() + PATIENCE_S
-    while (found := await read(since=since, until=until, **options)).sampled:
+    while (found := await read(since=since, until=until, allow_sample=True, **options)).sampled:
         work.advance(0)
         if time.monotonic() > deadline_s:
             raise Timeout("the node has only a sample of this series: try again, or shorten it with --since")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import click
 
 from shoal.store.api import Store
@@ -9,7 +11,10 @@ from shoal.types import StreamInfo, StreamsPage
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.selection import pattern_option
 from shoal_host.terminal.exits import visible
+from shoal_host.terminal.listings import count_option, most
 from shoal_host.terminal.output import note, print_json, print_table
+
+ON_TERMINAL: Final = 1_000
 
 
 @click.command(
@@ -20,13 +25,7 @@ from shoal_host.terminal.output import note, print_json, print_table
 @click.option("--prefix", default="", metavar="TEXT", help="Streams whose id begins with this prefix.")
 @pattern_option
 @click.option("--after", type=NAME, metavar="STREAM", help="Streams whose id sorts after this id.")
-@click.option(
-    "--count",
-    type=click.IntRange(1, 10_000),
-    default=1_000,
-    show_default=True,
-    help="Maximum number of streams.",
-)
+@count_option("streams", ON_TERMINAL)
 @click.option("--system", is_flag=True, help="Include the store's internal streams.")
 @target_options
 def streams(
@@ -35,7 +34,7 @@ def streams(
     prefix: str,
     pattern: str | None,
     after: str | None,
-    count: int,
+    count: int | None,
     system: bool,
     as_json: bool,
 ) -> None:
@@ -43,16 +42,17 @@ def streams(
 
     With --json it prints one document: {"streams": [{"stream_id", "version", "has_roll_ups"?}], "next"}.
     """
+    limit = most(count, ON_TERMINAL)
 
     async def listed(store: Store) -> StreamsPage:
-        """Read pages until `count` streams are found or the listing ends."""
+        """Read pages until `limit` streams are found or the listing ends."""
         found: list[StreamInfo] = []
         at = after
         while True:
-            page = await store.streams.list_page(prefix, pattern, at, count - len(found), system=system)
-            found = found + page.streams
+            page = await store.streams.list_page(prefix, pattern, at, limit - len(found), system=system)
+            found += page.streams
             at = page.next
-            if at is None or len(found) >= count:
+            if at is None or len(found) >= limit:
                 # A full page has `next` even if it is the last one.
                 more = at and (await store.streams.list_page(prefix, pattern, at, 1, system=system)).streams
                 return StreamsPage(found, at if more else None)

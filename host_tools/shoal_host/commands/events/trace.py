@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
@@ -15,7 +16,7 @@ from shoal.store.api import Store
 from shoal.store.common.causation_diagrams import notes, to_dot, to_mermaid
 from shoal.store.common.causation_walk import MAX_EVENTS, Graph, TracedEvent
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
-from shoal_host.terminal.exits import visible
+from shoal_host.terminal.exits import Failure, visible
 from shoal_host.terminal.output import local_time, note, print_json, print_verbatim
 
 INDENTED_LEVELS: Final = 20
@@ -43,13 +44,17 @@ INDENTED_LEVELS: Final = 20
     "--count",
     "limit",
     type=click.IntRange(1, MAX_EVENTS),
-    default=MAX_EVENTS,
-    show_default=True,
-    help="Maximum number of events.",
+    help=f"Maximum number of events.  [default: all, but {MAX_EVENTS:,} on a terminal]",
 )
 @target_options
 def trace(
-    target: Target, event_id: str, *, stream_id: str | None, form: str | None, limit: int, as_json: bool
+    target: Target,
+    event_id: str,
+    *,
+    stream_id: str | None,
+    form: str | None,
+    limit: int | None,
+    as_json: bool,
 ) -> None:
     """Show what caused an event, and what it caused.
 
@@ -63,7 +68,7 @@ def trace(
 
     async def read(store: Store) -> Graph:
         try:
-            return await store.causation.build_graph(event_id, stream_id, limit=limit)
+            return await store.causation.build_graph(event_id, stream_id, limit=limit or MAX_EVENTS)
         except Ambiguous as error:
             streams = ", ".join(visible(each["stream_id"]) for each in error.facts["candidates"][:10])
             detail = (
@@ -72,6 +77,10 @@ def trace(
             raise Ambiguous(detail, **error.facts) from error
 
     graph = with_store(target, read)
+    if graph.truncated and limit is None and not sys.stdout.isatty():
+        raise Failure(
+            f"the graph is too large for one response: pass --count {MAX_EVENTS} to get the part around the event"
+        )
     if as_json or form == "json":
         nodes = [event_fields(event) | {"ambiguous": event.ambiguous} for event in graph.nodes]
         print_json(msgspec.structs.asdict(graph) | {"nodes": nodes})

@@ -8,14 +8,16 @@ from pathlib import Path
 from typing import get_args
 
 import click
+from msgspec.structs import replace
 
 from shoal.model.time.timestamps import ALWAYS, Span, between
 from shoal.store.api import Store
 from shoal.types import MAX_VERSION, Consistency, Direction, StreamPage
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.times import since_option, until_option, warn_if_reversed
-from shoal_host.commands.events.event_output import PAGE, EventOutput, csv_options, note_removed
+from shoal_host.commands.events.event_output import ON_TERMINAL, PAGE, EventOutput, csv_options, note_removed
 from shoal_host.terminal.exits import Failure
+from shoal_host.terminal.listings import count_option
 from shoal_host.terminal.output import note
 from shoal_host.terminal.progress import ProgressBar
 
@@ -39,7 +41,7 @@ from shoal_host.terminal.progress import ProgressBar
     metavar="VERSION",
     help="Version to start at; by default the first, or the last with --backward.",
 )
-@click.option("--count", type=click.IntRange(1), help="Maximum number of events.  [default: 100]")
+@count_option("events", ON_TERMINAL)
 @click.option("--backward", is_flag=True, help="Show the newest first.")
 @since_option
 @until_option
@@ -76,8 +78,9 @@ def read(
 ) -> None:
     """Show the events of STREAM.
 
-    With --json it prints one document: {"stream_id", "version", "events", "next"}. With --archive it also has
-    "missing" and "recreated_at", and "version" is the last archived version.
+    With --json it prints one document: {"events", "stream_id", "version", "next", "begins_at"?}. It has "begins_at"
+    if the read has met removed events. With --archive it has "missing" and "recreated_at", and "version" is the last
+    archived version.
     """
     warn_if_reversed(since, until)
     direction: Direction = "backward" if backward else "forward"
@@ -90,25 +93,30 @@ def read(
             return
 
         async def pages(store: Store) -> StreamPage:
+            """Print the pages, and return the last one. It has `begins_at` only if the output lacks events."""
             read_page = partial(store.streams.read_page, since=since, until=until, consistency=consistency)
-            page = await read_page(stream_id, start, min(PAGE, output.limit), direction)
+            at = start
+            begins_at = None
             with ProgressBar("reading") as work:
                 while True:
+                    page = await read_page(stream_id, at, min(PAGE, output.limit - work.done), direction)
+                    meets_gap = page.next is None if backward else (at or 0) < (page.begins_at or 0)
+                    # A first page with --since may pass removed events that are older than that.
+                    if meets_gap and (since is None or (work.done and not backward)):
+                        begins_at = page.begins_at
                     output.add(page.events)
                     work.advance(len(page.events))
-                    left = output.limit - work.done
-                    if page.next is None or left <= 0:
-                        return page
-                    page = await read_page(stream_id, page.next, min(PAGE, left), direction)
+                    if (at := page.next) is None or work.done >= output.limit:
+                        return replace(page, begins_at=begins_at)
 
         page = with_store(target, pages)
+        gap = {"begins_at": page.begins_at} if page.begins_at else {}
         output.finish(
-            {"stream_id": page.stream_id, "version": page.version, "events": [], "next": page.next},
+            {"stream_id": page.stream_id, "version": page.version, "next": page.next} | gap,
             None if page.next is None else f"there is more: --from {page.next}",
         )
-        reaches_removed = page.next is None if backward else (start or 0) < (page.begins_at or 0)
-        if since is None and reaches_removed:
-            note_removed(page)
+        if page.begins_at:
+            note_removed(page.begins_at)
 
 
 def _read_archived(
@@ -141,7 +149,6 @@ def _read_archived(
         {
             "stream_id": stream_id,
             "version": last,
-            "events": [],
             "next": following,
             "missing": [{"first_version": first, "last_version": end} for first, end in missing],
             "recreated_at": recreated,

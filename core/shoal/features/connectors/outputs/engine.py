@@ -290,7 +290,7 @@ class Output:
         async with self._counting:
             with suppress(StreamNotFound):  # nothing was ever lost
                 while events := await self._store.streams.read(
-                    LOSSES, self._lost_version, BATCH_EVENTS, consistency="local"
+                    LOSSES, self._lost_version, BATCH_EVENTS, consistency="local", allow_removed=True
                 ):
                     self._lost += sum(
                         lost_events(each, subscription) for each in events if each.position > created

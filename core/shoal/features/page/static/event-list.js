@@ -11,6 +11,7 @@ import { badge, button, card, hint, link, problem, row, stack, table, tableRows,
 export const PAGE_EVENTS = 25;
 const RETRY_MS = 2000;
 const MAX_REQUESTS = 20;
+const GAP = "Events may be missing here, because retention or scavenging has removed some.";
 
 /** An event's type. A placeholder gets a badge instead, which no type can imitate. */
 const typeLabel = (event) => (event.lost ? badge(false, "lost to damage") : text(event.event_type));
@@ -39,6 +40,7 @@ async function readBackward(path, query, known) {
 		found.events.push(...page.events.filter((event) => event.position > known));
 		found.head ??= page.head;
 		found.next = page.next;
+		found.removed ||= page.removed_through;
 		if (found.events.length === PAGE_EVENTS || found.next <= known + 1) break;
 	}
 	return found;
@@ -48,7 +50,7 @@ async function readBackward(path, query, known) {
 async function readSince(path, query, known) {
 	const page = known > 0 && (await read(path, { ...query, after: known, limit: PAGE_EVENTS }));
 	if (!page || page.next < page.head) return readBackward(path, query, known);
-	return { events: page.events.reverse(), head: page.head, next: known + 1 };
+	return { events: page.events.reverse(), head: page.head, next: known + 1, removed: page.removed_through };
 }
 
 /**
@@ -66,11 +68,14 @@ export function eventList({ path, query, olderLink, empty }, signal) {
 	const whole = card(null, title, element, footer);
 	// The table shows all matches from position `next` to `head`.
 	let [positions, head, next] = [[], 0, 0];
+	// This is the last position at which retention may have removed a match.
+	let removed = 0;
 	let paused = false;
 
 	function show(page) {
 		const continues = head > 0 && page.next <= head + 1;
-		if (!continues) [positions, next] = [[], page.next];
+		if (!continues) [positions, next, removed] = [[], page.next, 0];
+		removed = Math.max(removed, page.removed ?? 0);
 		head = page.head;
 		positions.unshift(...page.events.map((event) => event.position));
 		if (positions.splice(PAGE_EVENTS).length) next = positions.at(-1);
@@ -84,7 +89,8 @@ export function eventList({ path, query, olderLink, empty }, signal) {
 			show(await readSince(path, query, head));
 			const nothing =
 				next > 1 ? `Nothing was found so far, and ${count(next - 1, "older event")} remain to be searched.` : empty;
-			patch(footer, !positions.length && hint(nothing), next > 1 && olderLink(next));
+			const gap = removed > 0 && removed >= next && hint(GAP);
+			patch(footer, !positions.length && hint(nothing), gap, next > 1 && olderLink(next));
 			whole.hidden = !empty && !positions.length;
 		} catch (error) {
 			whole.hidden = false;

@@ -9,11 +9,12 @@ from aiohttp import web
 from msgspec import Meta
 
 from shoal.errors import Ambiguous, BodyTooLarge, InvalidRequest, NotFound
-from shoal.http.formats import responses, sse
+from shoal.http.formats import removals, responses, sse
 from shoal.http.protocol import negotiation
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.pacing import STREAMED_PAGE_BYTES
 from shoal.http.protocol.params import (
+    AcceptRemovals,
     PageLimit,
     Pattern,
     Position,
@@ -51,6 +52,7 @@ class EventsRead(ReadQuery, frozen=True, kw_only=True):
     board_readings: bool = True
     since: Since | None = None
     until: Until | None = None
+    accept_removals: AcceptRemovals | None = None
 
 
 class QueryRead(ReadQuery, frozen=True, kw_only=True):
@@ -61,6 +63,7 @@ class QueryRead(ReadQuery, frozen=True, kw_only=True):
     system: bool = False
     since: Since | None = None
     until: Until | None = None
+    accept_removals: AcceptRemovals | None = None
 
 
 class EventById(ReadQuery, frozen=True, kw_only=True):
@@ -112,7 +115,7 @@ ROUTES: Final = RouteTable()
     "read",
     "Read events of all streams in order, or follow them live with `Accept: text/event-stream`",
     Response("A page of events", responses.AllEvents, _READ_MEDIA),
-    headers=("Last-Event-ID",),
+    headers=("Last-Event-ID", removals.HEADER),
 )
 async def read(call: Call, query: EventsRead) -> web.StreamResponse:
     """Respond with a page of events in the order of positions, or with a live tail."""
@@ -131,12 +134,18 @@ async def read(call: Call, query: EventsRead) -> web.StreamResponse:
         selection = without_board_readings(selection)
     if call.media == negotiation.SSE:
         sse.check_live(query.direction, query.limit)
-        return await sse.tail_all(call, selection, (query.after or 0) if resumed is None else resumed)
+        after = (query.after or 0) if resumed is None else resumed
+        return await sse.tail_all(call, selection, after, removals.watch(call, query.accept_removals))
     if COPYING.get() and query.direction == "forward":
         # On a slow link, a full page of an export would hide its progress, and hold memory until it is cut off.
         call.reads.page_bytes = STREAMED_PAGE_BYTES
     page = await call.store.streams.read_events(
-        selection, query.after, call.page_limit(query.limit), query.direction, consistency="local"
+        selection,
+        query.after,
+        call.page_limit(query.limit),
+        query.direction,
+        consistency="local",
+        accept_removals=removals.of_page(call, query.accept_removals),
     )
     return call.respond_with_data(responses.all_page(page, call.media))
 
@@ -166,9 +175,10 @@ def _check(selection: EventFilter, limits: Limits) -> None:
     "/query",
     "read",
     "Read the events that match a query",
-    Response("A page of events", responses.QueriedEvents),
+    Response("A page of events", responses.AllEvents),
     Body(SentQuery),
     problems=(BodyTooLarge,),
+    headers=(removals.HEADER,),
     interruptible=True,
 )
 async def query_events(call: Call, query: QueryRead) -> web.StreamResponse:
@@ -190,13 +200,15 @@ async def query_events(call: Call, query: QueryRead) -> web.StreamResponse:
     if after and query.direction == "forward":
         await call.store.require_reached(after, "/after")
     page = await call.store.streams.read_events(
-        selection, after, call.page_limit(sent.limit), query.direction, consistency="local"
+        selection,
+        after,
+        call.page_limit(sent.limit),
+        query.direction,
+        consistency="local",
+        accept_removals=removals.of_page(call, query.accept_removals),
     )
     body = responses.all_page(page, call.media)
-    # Without a pattern, the removals of the whole store count, which a token for some streams must not learn.
-    if query.direction == "forward" and (query.stream_pattern or not call.access.patterns):
-        body = responses.QueriedEvents(body.events, body.head, body.next, page.removed_through or 0)
-    return call.respond_with_data(body)
+    return call.respond_with_data(msgspec.structs.replace(body, removed_through=page.removed_through or 0))
 
 
 @ROUTES.add(

@@ -19,10 +19,11 @@ from shoal.errors import (
     StreamTombstoned,
     WrongExpectedVersion,
 )
-from shoal.http.formats import ndjson, responses, sse
+from shoal.http.formats import ndjson, removals, responses, sse
 from shoal.http.protocol import bodies, negotiation, preconditions
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import (
+    AcceptRemovals,
     ExpectedVersion,
     PageLimit,
     Pattern,
@@ -56,12 +57,17 @@ class StreamRead(ReadQuery, frozen=True, kw_only=True):
     direction: Direction = "forward"
     since: Since | None = None
     until: Until | None = None
+    accept_removals: AcceptRemovals | None = None
 
 
 class VersionAt(ReadQuery, frozen=True, kw_only=True):
-    """Finds the version that the stream had at the time `at`."""
+    """Finds the version that the stream had at the time `at`.
+
+    If the event of that version may have been removed, the node refuses the request, or with `allow_removed` gives -1.
+    """
 
     at: Time
+    allow_removed: bool = False
 
 
 class StreamListing(ReadQuery, frozen=True, kw_only=True):
@@ -125,7 +131,7 @@ ROUTES: Final = RouteTable()
         304: _NOT_MODIFIED,
     },
     problems=_MISSING,
-    headers=(*_CONDITIONS, "Last-Event-ID"),
+    headers=(*_CONDITIONS, "Last-Event-ID", removals.HEADER),
 )
 async def read(call: Call, query: StreamRead) -> web.StreamResponse:
     """Respond with one page, an NDJSON stream or live server-sent events, depending on `Accept`."""
@@ -140,7 +146,8 @@ async def read(call: Call, query: StreamRead) -> web.StreamResponse:
         with suppress(StreamNotFound):
             await call.store.streams.read_page(call.stream_id, MAX_VERSION, 1, consistency="local")
         selection = EventFilter(system=True, since=since, until=until)
-        return await sse.tail_stream(call, selection, query.from_ or 0, resumed)
+        gaps = removals.watch(call, query.accept_removals)
+        return await sse.tail_stream(call, selection, query.from_ or 0, resumed, gaps)
     if (same := await _not_modified(call)) is not None:
         return same
     limit = call.page_limit(query.limit)
@@ -210,11 +217,13 @@ async def read_event(call: Call, query: ReadQuery) -> web.StreamResponse:
     "read",
     "Find the version that a stream had at a given time",
     Response("The version, or -1 if the stream had no events at that time", responses.Versioned),
-    problems=_MISSING,
+    problems=(*_MISSING, BeginningRemoved),
 )
 async def version_at(call: Call, query: VersionAt) -> web.StreamResponse:
     """The version that the stream had at a given time."""
-    version = await call.store.streams.version_at(call.stream_id, query.at, consistency="local")
+    version = await call.store.streams.version_at(
+        call.stream_id, query.at, consistency="local", allow_removed=query.allow_removed
+    )
     return call.respond_with_data(responses.Versioned(version))
 
 

@@ -34,6 +34,7 @@ from shoal.errors import (
     StreamNotFound,
 )
 from shoal.model.encoding.values import encode_value
+from shoal.model.reads.query import query_filter
 from shoal.model.reads.snapshot_kinds import AGGREGATE, KIND, kind_of
 from shoal.store.api.decisions.definitions import DEFAULTS, LAYOUT, definition_of
 from shoal.store.api.decisions.instances import initial, unshared
@@ -127,7 +128,9 @@ class Fold(Generic[S]):
 
     async def _read_query(self, query: Query) -> None:
         while True:
-            page = await self.calls.run(self.calls.streams.query(query, self.position, PAGE))
+            page = await self.calls.run(
+                self.calls.streams.read_events(query_filter(query), self.position, PAGE)
+            )
             if not self._allow_removed:
                 _require_nothing_removed(page.removed_through)
             self._apply(page.events)

@@ -63,7 +63,10 @@ async def _follow_one_tail(
     woken_at = reached = await first.run()
 
     async def open_tail() -> Tail:
-        return runner.store.streams.tail(projection.selection, reached, history=first.saved.history)
+        # The tail is only a signal. The reads of `catch_up` find the gaps.
+        return runner.store.streams.tail(
+            projection.selection, reached, history=first.saved.history, allow_removed=True
+        )
 
     tail = await runner.send(open_tail())
     try:
