@@ -11,6 +11,7 @@ import pytest
 
 from shoal.base.oldest_release import OLDEST_RUNNING
 from shoal.errors import DatabaseCorrupt, DiskFull, Unavailable
+from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.node import leadership
 from shoal.node.node import Dependencies, Node
 from shoal.storage.engine import engine
@@ -148,7 +149,7 @@ async def test_a_nearly_full_disk_delays_the_raise_until_there_is_room(commit: s
         assert f"still at feature level {kept.LEVELS[commit]}" in finding
         assert "no space" in finding
         with pytest.raises(DiskFull, match="no space"):
-            await node.feature_level.confirm(OLDEST_RUNNING)
+            await node.feature_level.confirm(LATEST_LEVEL)
         with pytest.raises(Unavailable, match="needs feature level 9") as refusal:
             await store.imports.append_batch(IMPORTED)
         assert refusal.value.outcome == "not-applied"
@@ -201,7 +202,7 @@ async def test_damage_delays_the_raise_until_the_data_is_salvaged(commit: str, t
             assert level_of(node) == kept.LEVELS[commit]
             assert "damaged data cannot be upgraded" in "".join(await delays(node))
             with pytest.raises(DatabaseCorrupt):
-                await node.feature_level.confirm(OLDEST_RUNNING)
+                await node.feature_level.confirm(LATEST_LEVEL)
             await node.store("main").streams.append("new", number - 1, [NewEvent("e", number)])
     done = await asyncio.to_thread(run, "salvage", "--data-dir", str(worn), "--to", str(tmp_path / "new"))
     assert done.exit_code in {0, 7}, done.output

@@ -279,7 +279,6 @@ async def test_confirming_a_feature_level_lists_the_changes_and_asks_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(CHANGES, LATEST_LEVEL, ("events get a new field",))
-    monkeypatch.setattr("shoal.model.machine.feature_levels.OLDEST_RUNNING", LATEST_LEVEL - 1)
     one = FakeCluster("n1")
     async with served(tmp_path, one) as (url,):
         confirm = ("cluster", "confirm", "--url", url)
