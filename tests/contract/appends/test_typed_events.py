@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from shoal import ANY_VERSION, NO_STREAM, NewEvent, StreamWrite
-from shoal.errors import InvalidRequest, UnreadableDataWarning
+from shoal.errors import InvalidRequest
 from shoal.store.api import Store
 
 
@@ -79,7 +79,8 @@ HALF: Any = 0.5
 UNREADABLE = replace(PAID, serial=HALF)
 
 
-async def test_every_write_warns_of_a_value_that_its_class_cannot_read(store: Store) -> None:
+async def test_every_write_refuses_a_value_that_its_class_cannot_read(store: Store) -> None:
+    await store.streams.append("order", ANY_VERSION, [NewEvent("paid", PAID)] * 2)
     for write in (
         store.streams.append("order", ANY_VERSION, [NewEvent("paid", UNREADABLE)]),
         store.streams.append(
@@ -89,7 +90,28 @@ async def test_every_write_warns_of_a_value_that_its_class_cannot_read(store: St
         store.snapshots.save("order", 0, UNREADABLE),
         store.snapshots.save("order", 1, {}, UNREADABLE),
     ):
-        with pytest.warns(UnreadableDataWarning, match=r"Paid.*\$\.serial") as warned:
+        with pytest.raises(InvalidRequest, match=r"Paid.*\$\.serial"):
             await write
-        assert [each.filename for each in warned] == [__file__]
-    assert await store.streams.get_version("order") == 2
+    assert await store.streams.get_version("order") == 1
+    assert await store.snapshots.list("order") == []
+
+
+@dataclass
+class Noted:
+    note: Any
+
+
+@dataclass
+class Notes:
+    count: int = 0
+
+    def apply(self, event: Any) -> None:
+        self.count += 1
+
+
+async def test_a_field_of_any_type_takes_a_value_that_comes_back_as_json(store: Store) -> None:
+    events = [NewEvent("noted", Noted(datetime(2026, 1, 1, tzinfo=UTC))), NewEvent("noted", Noted(Noted(1)))]
+    await store.streams.append("notes", ANY_VERSION, events)
+    await store.decide("notes", Notes, lambda _: events)
+    found = [each.data_as(Noted).note for each in await store.streams.read("notes")]
+    assert found == ["2026-01-01T00:00:00Z", {"note": 1}] * 2

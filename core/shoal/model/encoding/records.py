@@ -71,7 +71,9 @@ def dump_model(model: Any, pointer: str) -> Any:
 def scalar_in_model(value: Any, pointer: str) -> Any:
     """Like `scalar_of` with `typed`, but convert the other types that pydantic knows too."""
     if hasattr(value, "get_secret_value"):
-        raise refusal("a secret would be stored in the clear; give it Field(exclude=True)", pointer)
+        raise refusal(
+            "a secret would be stored in the clear; give it Field(default=None, exclude=True)", pointer
+        )
     try:
         return scalar_of(value, pointer, typed=True)
     except InvalidRequest:

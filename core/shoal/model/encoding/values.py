@@ -38,8 +38,8 @@ flatten = chain.from_iterable
 BYTES = (bytes, bytearray, memoryview)
 """The types that are accepted as bytes."""
 
-OnTyped = Callable[[Any, bytes], None]
-"""Gets each outermost dataclass, model or Struct in a value, and its JSON."""
+OnTyped = Callable[[Any, bytes, str], object]
+"""Gets each outermost dataclass, model or Struct in a value, with its JSON and its pointer."""
 
 _TEXT = frozenset({str})
 _EXACT = frozenset({str, int, bool, type(None)})
@@ -227,8 +227,11 @@ def _encode_rich(
     except RecursionError:
         raise refusal("nested too deeply", pointer) from None
     if on_typed is not None:
-        for instance, converted in plain.instances:
-            on_typed(instance, _encode_json(converted, limits, pointer))
+        for instance, converted, place in plain.instances:
+            raw = _encode_json(converted, limits, pointer)
+            on_typed(instance, raw, place)
+            if converted is value:
+                return raw, None
     if not plain.binary:
         return _encode_json(value, limits, pointer), None
     import cbor2  # imported late, because it is rarely needed and would take memory in an idle node
@@ -246,8 +249,8 @@ class _Plain:
     def __init__(self) -> None:
         self.binary = False
         """Whether the result contains bytes, and so must be stored as CBOR."""
-        self.instances: list[tuple[Any, Any]] = []
-        """Each outermost dataclass, model or Struct, paired with its converted value."""
+        self.instances: list[tuple[Any, Any, str]] = []
+        """Each outermost dataclass, model or Struct, with its converted value and its pointer."""
         self._containers = 0
         self._in_model = False
 
@@ -280,7 +283,7 @@ class _Plain:
     def _other(self, value: Any, depth: int, pointer: str, *, typed: bool) -> Any:
         # This is an outermost record or model. Convert it again with `typed` set, and keep it for `on_typed`.
         if not typed and (is_record(value) or is_model(type(value))):
-            self.instances.append((value, self.of(value, depth, pointer, typed=True)))
+            self.instances.append((value, self.of(value, depth, pointer, typed=True), pointer))
             return self.instances[-1][1]
         # This is a scalar such as a time or a UUID. Inside a model, pydantic's further types are accepted too.
         if not is_model(type(value)):

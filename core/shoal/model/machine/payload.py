@@ -21,7 +21,7 @@ from shoal.model.encoding.names import (
     check_tags,
     is_ascii_name,
 )
-from shoal.model.encoding.read_back import warn_if_unreadable
+from shoal.model.encoding.read_back import read_back
 from shoal.model.encoding.strict_json import check_json
 from shoal.model.encoding.values import (
     BYTES,
@@ -92,7 +92,7 @@ def prepare_all(
     own_ids = False
     try:
         for event, event_id in zip(events, ids.take(len(events)), strict=True):
-            prepared.append(prepare(event, limits, event_id, warn_if_unreadable))
+            prepared.append(prepare(event, limits, event_id, read_back))
             own_ids = own_ids or prepared[-1].own_id
     except InvalidRequest as error:
         where = f"{pointer}/{len(prepared)}{error.pointer}"

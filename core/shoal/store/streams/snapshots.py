@@ -22,7 +22,7 @@ from shoal import telemetry
 from shoal.base.caller_warnings import warn_caller
 from shoal.errors import BodyTooLarge, NotFound
 from shoal.model.encoding.names import check_stream_id, check_writable_stream_id
-from shoal.model.encoding.read_back import warn_if_unreadable
+from shoal.model.encoding.read_back import read_back
 from shoal.model.encoding.values import encode_metadata, encode_value
 from shoal.model.machine.commands import DeleteSnapshots, SaveSnapshot
 from shoal.model.reads.snapshot_kinds import irreplaceable, kept_warning, kind_of, serves_aggregate
@@ -49,8 +49,8 @@ class LocalSnapshots(Snapshots):
     async def save(self, stream_id: str, version: int, data: Any, metadata: Metadata | None = None) -> None:
         check_writable_stream_id(stream_id, self._limits)
         version = _checked(version)
-        raw, content_type = encode_value(data, self._limits, "/data", warn_if_unreadable)
-        meta, meta_type = encode_metadata(metadata, self._limits, "/metadata", warn_if_unreadable)
+        raw, content_type = encode_value(data, self._limits, "/data", read_back)
+        meta, meta_type = encode_metadata(metadata, self._limits, "/metadata", read_back)
         await self.save_encoded(
             SaveSnapshot(self._store, stream_id, version, raw, content_type, meta, meta_type)
         )

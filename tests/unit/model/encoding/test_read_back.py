@@ -17,9 +17,9 @@ import pytest
 
 import shoal.sync
 from shoal import NO_STREAM, Event, NewEvent, Sum
-from shoal.errors import InvalidRequest, UnreadableDataWarning
-from shoal.model.encoding.read_back import why_unreadable
-from shoal.model.encoding.values import encode_value
+from shoal.errors import InvalidRequest
+from shoal.model.encoding.read_back import read_back, require_same_classes
+from shoal.model.encoding.values import OnTyped, encode_value
 from shoal.types import Limits
 
 T = TypeVar("T")
@@ -83,10 +83,12 @@ def stored(value: Any) -> Event:
     return Event("s", 0, 1, "id", "paid", 0, *encode_value(value, Limits()))
 
 
-def why(value: Any) -> str | None:
-    reasons = []
-    encode_value(value, Limits(), "", lambda *typed: reasons.append(why_unreadable(*typed)))
-    return next(filter(None, reasons), None)
+def why(value: Any, check: OnTyped = read_back) -> str | None:
+    try:
+        encode_value(value, Limits(), "", check)
+    except InvalidRequest as error:
+        return error.detail
+    return None
 
 
 @pytest.mark.parametrize(
@@ -160,12 +162,10 @@ def test_data_that_is_wrong_or_ambiguous_is_refused(kind: Any, value: Any, place
     assert why({"all": [paid], "signature": b""}) == why(paid)
 
 
-@pytest.mark.parametrize(
-    ("kind", "value"),
-    [(Card, GoldCard("1")), (Any, Cash(1)), (dict, {1: 2}), (Decimal | float, Decimal("0.1"))],
-)
-def test_a_value_that_would_come_back_changed_is_named(kind: Any, value: Any) -> None:
-    assert str(why(holding(list[kind], [value]))).endswith("`$.how[0]`")
+def test_a_subclass_that_comes_back_as_its_base_is_readable_but_not_the_same_class() -> None:
+    paid = holding(dict[str, list[Card]], {"a": [Card("0"), GoldCard("1")]})
+    assert why(paid) is None
+    assert "`GoldCard` would be read as `Card` - at `$.how.a[1]`" in str(why(paid, require_same_classes))
 
 
 def test_any_error_of_the_class_is_a_reason() -> None:
@@ -183,18 +183,21 @@ def test_any_error_of_the_class_is_a_reason() -> None:
         Checked(1),
         Box([Cash(1), date(2026, 1, 1)]),
         holding(list[Decimal], (0.1,)),
+        holding(Any, Cash(0.5)),
+        holding(dict[str, Any], {"day": date(2026, 1, 1), "more": {1: {2}}}),
         holding(Any, Sum(Decimal("0.1"))),
         holding(datetime, datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))),
     ],
 )
-def test_a_value_that_loses_nothing_is_not_named(value: Any) -> None:
-    assert why(value) is None
+def test_a_value_that_its_class_reads_is_accepted(value: Any) -> None:
+    assert why(value) is why(value, require_same_classes) is None
 
 
-def test_a_blocking_append_whose_warning_is_an_error_stores_nothing(tmp_path: Path) -> None:
+def test_a_blocking_append_is_refused_and_stores_nothing(tmp_path: Path) -> None:
     with shoal.sync.open("main", data_dir=tmp_path) as store:
-        with pytest.raises(UnreadableDataWarning):
-            store.streams.append("order", NO_STREAM, [NewEvent("paid", Cash(0.5))])
-        with pytest.warns(UnreadableDataWarning) as warned:
-            store.streams.append("order", NO_STREAM, [NewEvent("paid", Cash(0.5))])
-        assert [each.filename for each in warned] == [__file__]
+        with pytest.raises(InvalidRequest) as refusal:
+            store.streams.append(
+                "order", NO_STREAM, [NewEvent("paid", 1), NewEvent("paid", {"a": Cash(0.5)})]
+            )
+        assert refusal.value.pointer == "/events/1/data/a"
+        assert store.streams.get_version("order") == NO_STREAM

@@ -27,7 +27,7 @@ from shoal.base.ids import pack
 from shoal.base.text import plain_text
 from shoal.errors import ConditionFailed, EventIdReused, InvalidRequest, NotFound, WrongExpectedVersion
 from shoal.model.encoding.names import check_event_id, check_writable_stream_id
-from shoal.model.encoding.read_back import refuse_if_unreadable
+from shoal.model.encoding.read_back import require_same_classes
 from shoal.model.machine.payload import as_new_event, prepare
 from shoal.model.reads.query import compile_query
 from shoal.store.api.decisions.fold import Fold
@@ -184,7 +184,7 @@ class Command(Generic[S]):
         now_us = self._clock.epoch_ms() * 1_000
         for number, new in enumerate(events, 1):
             # The number serves as a provisional UUID for an event that has no id yet.
-            stored = prepare(new, UNLIMITED, number.to_bytes(16), refuse_if_unreadable)
+            stored = prepare(new, UNLIMITED, number.to_bytes(16), require_same_classes)
             event = Event(
                 self._stream_id,
                 fold.version + number,
