@@ -19,6 +19,7 @@ typedef struct {
     /* The running totals by field name, which saves creating a Sum for each addition. While a field has a running
      * total, its value in `state` is this dict itself. */
     PyObject *totals;
+    PyObject *item; /* the item that is being folded, which an error names */
     PyObject *fields_of, *added, *sum_type, *overwrite_type, *event_type;
     PyObject *data_name, *value_name, *sum_key, *overwrite_key;
     int exact, wrapped;
@@ -86,12 +87,19 @@ static int add_to_field(Fold *f, PyObject *name, PyObject *number)
         current = PyDict_GetItemWithError(f->totals, name);
     if (current == NULL && PyErr_Occurred())
         return -1;
-    PyObject *total = current == NULL ? Py_NewRef(number) : add_numbers(current, number, f->exact);
+    PyObject *total = NULL;
+    if (current != NULL)
+        total = add_numbers(current, number, f->exact);
+    else if (PyLong_CheckExact(number) || (PyFloat_CheckExact(number) && isfinite(PyFloat_AsDouble(number))))
+        total = Py_NewRef(number);
+    else
+        current = Py_None;
     if (total == NULL && !PyErr_Occurred()) {
         PyObject *before = running ? PyObject_CallFunctionObjArgs(f->sum_type, current, NULL) : Py_NewRef(current);
         if (before == NULL)
             return -1;
-        total = PyObject_CallFunctionObjArgs(f->added, before, number, name, f->exact ? Py_True : Py_False, NULL);
+        PyObject *exact = f->exact ? Py_True : Py_False;
+        total = PyObject_CallFunctionObjArgs(f->added, before, number, name, exact, f->item, NULL);
         Py_DECREF(before);
     }
     if (store(f->totals, name, total) < 0)
@@ -175,14 +183,13 @@ static PyObject *fields_of(Fold *f, PyObject *item)
 
 static int fold_items(Fold *f, PyObject *iterator)
 {
-    PyObject *item;
-    for (size_t count = 1; (item = PyIter_Next(iterator)) != NULL; count++) {
-        PyObject *fields = fields_of(f, item);
-        Py_DECREF(item);
-        if (fields == NULL)
-            return -1;
-        int status = fields == Py_None ? 0 : PyDict_CheckExact(fields) ? fold_dict(f, fields) : fold_mapping(f, fields);
-        Py_DECREF(fields);
+    for (size_t count = 1; (f->item = PyIter_Next(iterator)) != NULL; count++) {
+        PyObject *fields = fields_of(f, f->item);
+        int status = fields == NULL ? -1 : 0;
+        if (fields != NULL && fields != Py_None)
+            status = PyDict_CheckExact(fields) ? fold_dict(f, fields) : fold_mapping(f, fields);
+        Py_XDECREF(fields);
+        Py_CLEAR(f->item);
         if (status < 0 || (count % ITEMS_BETWEEN_SIGNAL_CHECKS == 0 && PyErr_CheckSignals() < 0))
             return -1;
     }

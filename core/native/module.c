@@ -4,7 +4,7 @@
 
 /* Raise this number, here and in `shoal.accel.native`, whenever the arguments or results of a function change.
  * shoal ignores a build that has another number. */
-#define INTERFACE 1
+#define INTERFACE 2
 
 #ifdef SOURCE_DIGEST
 /* tools/build_native.py looks for this text in a build, to see whether the sources have changed since. */

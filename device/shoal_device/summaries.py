@@ -55,7 +55,7 @@ class PeriodicSnapshots:
     async def advance(self, version: int) -> None:
         """Save the periodic snapshots that are due up to `version`.
 
-        If events needed to compute a snapshot were already removed or are lost, skip ahead to `version`.
+        If events needed to compute a snapshot are removed, lost or cannot be added up, skip ahead to `version`.
         """
         if self._last is None:
             self._last = await self._find()
@@ -63,7 +63,7 @@ class PeriodicSnapshots:
             at = self._last + self._every
             try:
                 folded = await self._store.aggregate(self._stream_id, at=at, finalize=False)
-            except (BeginningRemoved, EventsLost):
+            except (BeginningRemoved, EventsLost, InvalidRequest):
                 self._last = version
                 return
             await self._store.snapshots.save(self._stream_id, at, folded.state)

@@ -15,8 +15,11 @@ from shoal.model.encoding.values import encode_value
 from shoal.types import Limits
 
 NUMBERS = st.integers(-(10**20), 10**20)
-FIELDS = NUMBERS | st.builds(Sum, NUMBERS) | st.builds(Overwrite, NUMBERS) | st.none() | st.text(max_size=2)
-EVENTS = st.lists(st.dictionaries(st.sampled_from("abc"), FIELDS), max_size=6)
+FIELDS = NUMBERS | st.builds(Sum, NUMBERS) | st.builds(Overwrite, NUMBERS) | st.none()
+EVENTS = st.lists(
+    st.fixed_dictionaries({}, optional={"a": FIELDS, "b": FIELDS, "c": NUMBERS | st.text(max_size=2)}),
+    max_size=6,
+)
 SUMS = st.lists(st.dictionaries(st.sampled_from("abc"), st.builds(Sum, NUMBERS)), max_size=6)
 
 

@@ -11,6 +11,7 @@ never converted to floats. Folding uses the C extension if that is installed.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from decimal import Decimal
 from functools import partial
@@ -19,6 +20,7 @@ from typing import Any, Literal, NamedTuple
 from shoal.accel import native
 from shoal.base.decimals import add_exactly
 from shoal.base.tagged import Overwrite, Sum, add, fields_of, is_number, read_tag
+from shoal.errors import InvalidRequest
 from shoal.types import Event
 
 
@@ -81,12 +83,15 @@ _finalize = finalize  # an alias, because a parameter of `aggregate_events` shad
 
 
 def sum_field(events: Iterable[Any], field: str, *, exact: bool = False) -> int | float | Decimal:
-    """Sum the numbers and `Sum` tags in `field`, ignoring other values. With `exact`, nothing is rounded."""
+    """Sum the numbers and `Sum` tags in `field`, ignoring other values. With `exact`, nothing is rounded.
+
+    Raises InvalidRequest at a `Sum` of something that is no number.
+    """
     total: int | float | Decimal = 0
-    for fields in _fields(events, exact=exact):
-        value = read_tag(fields.get(field))
+    for item in events:
+        value = read_tag((fields_of(item, exact=exact) or {}).get(field))
         if isinstance(value, Sum):
-            value = value.value
+            value = _added(None, value.value, field, exact, item)
         if is_number(value):
             total = add_exactly(total, value, field) if exact else add(total, value)
     return total
@@ -114,8 +119,8 @@ def aggregation_stats(events: Iterable[Any]) -> AggregationStats:
     return AggregationStats(total, with_data, len(names))
 
 
-def _fields(events: Iterable[Any], *, exact: bool = False) -> Iterator[Mapping[str, Any]]:
-    return (fields for item in events if (fields := fields_of(item, exact=exact)) is not None)
+def _fields(events: Iterable[Any]) -> Iterator[Mapping[str, Any]]:
+    return (fields for item in events if (fields := fields_of(item)) is not None)
 
 
 def _fold(
@@ -137,7 +142,7 @@ def _fold(
         for name, value in (fields(item) or {}).items():
             tag = read_tag(value) if type(value) is dict else value
             state[name] = (
-                Sum(_added(state.get(name), tag.value, name, exact)) if isinstance(tag, Sum) else tag
+                Sum(_added(state.get(name), tag.value, name, exact, item)) if isinstance(tag, Sum) else tag
             )
     return state
 
@@ -146,15 +151,38 @@ def _if_mapping(payload: Any) -> Mapping[str, Any] | None:
     return payload if type(payload) is dict or isinstance(payload, Mapping) else None
 
 
-def _added(current: Any, number: Any, name: str, exact: bool) -> Any:  # noqa: FBT001 - called by native code
-    """Add `number` to a field's current value. If either is not a number, the result is `number`."""
+def _added(current: Any, number: Any, name: str, exact: bool, item: Any) -> Any:  # noqa: FBT001 - called by native code
+    """Add `number`, which comes from `item`, to a field's current value. None counts as no value."""
     if type(current) is Sum and type(current.value) is int and type(number) is int:
         # A fast path: the general code below gives the same result but takes three times as long.
         return current.value + number
+    if not is_number(number):
+        raise _no_number(item, name, "of", number)
     current = _untagged(current)
-    if not (is_number(number) and is_number(current)):
+    if current is None:
         return number
+    if not is_number(current):
+        raise _no_number(item, name, "onto", current)
     return add_exactly(current, number, name) if exact else add(current, number)
+
+
+def _no_number(item: Any, name: str, relation: Literal["of", "onto"], value: Any) -> InvalidRequest:
+    """Return the error for a sum that cannot be added. It names the event, if `item` is a recorded one."""
+    problem = f"a $sum {relation} {value!r:.80}, which is no number, in the field {name!r:.80}"
+    # The mapping is an event as the HTTP API and the commands write it.
+    fields = item if isinstance(item, Mapping) and isinstance(item.get("data"), Mapping) else {}
+    stream_id, version = (getattr(item, key, fields.get(key)) for key in ("stream_id", "version"))
+    if not (isinstance(stream_id, str) and isinstance(version, int)):
+        return InvalidRequest(f"an item has {problem}: correct the item", field=name)
+    save = shlex.join(("shoal", "snapshot", "save", stream_id, str(version)))
+    return InvalidRequest(
+        f"version {version} of stream {stream_id!r} has {problem}. To mend the stream, save the whole state that is "
+        f"right after that event as a snapshot, with `{save} STATE` or `snapshots.save({stream_id!r}, {version}, "
+        "state)`. A left fold then starts from that snapshot",
+        stream_id=stream_id,
+        version=version,
+        field=name,
+    )
 
 
 def _untagged(value: Any) -> Any:

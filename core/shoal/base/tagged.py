@@ -17,7 +17,7 @@ from shoal.types import Event
 
 
 class Sum(msgspec.Struct, frozen=True):
-    """A tag that adds `value` to the state's field. If `value` is not a number, it replaces the field instead."""
+    """A tag that adds `value` to the state's field. A fold raises InvalidRequest if `value` is no number."""
 
     value: Any = msgspec.field(name="$sum")
 

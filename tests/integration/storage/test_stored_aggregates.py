@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 import shoal
-from shoal.errors import BeginningRemoved
+from shoal.errors import BeginningRemoved, InvalidRequest
 from shoal.storage.queries import queries
 from shoal.storage.queries.streams import PAYLOAD_BYTES, joined_payloads
 from shoal.store.api import aggregation
@@ -102,3 +102,15 @@ async def test_a_removed_beginning_is_refused_unless_a_snapshot_covers_it(store)
             await store.aggregate("s", fold=fold)
     await store.snapshots.save("s", 42, {"n": {"$sum": 5_000}})
     assert (await store.aggregate("s")).state["n"] == 5_020
+
+
+@pytest.mark.parametrize("fold", ["left", "right"])
+async def test_a_sum_of_a_text_is_named_on_any_page_of_the_database(tmp_path, monkeypatch, fold):
+    monkeypatch.setattr(stream_reads, "PAYLOADS_PAGE", 6)
+    monkeypatch.setattr(aggregation, "FOLD_PAGE", 4)
+    events = [NewEvent("t", {"n": {"$sum": "1" if number == 17 else 1}}) for number in range(30)]
+    async with shoal.open(data_dir=tmp_path / "wrong") as other:
+        await other.streams.append("s", ANY_VERSION, events)
+    async with shoal.open(data_dir=tmp_path / "wrong") as other:
+        with pytest.raises(InvalidRequest, match="version 17 of stream 's'"):
+            await other.aggregate("s", fold=fold)

@@ -24,6 +24,8 @@ def foldl(
     - A mapping contributes its value for the key `data` if that value is a mapping, and otherwise itself.
     - All other items are ignored.
 
+    Raises InvalidRequest at a `Sum` of something that is no number, or onto a value other than a number or None.
+
     With `exact`, numbers are added in decimal, so that 0.1 and 0.2 give 0.3. A number that a float would round is
     returned as a Decimal, and a sum of more than 700 digits raises InvalidRequest.
     """

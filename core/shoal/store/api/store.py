@@ -180,6 +180,7 @@ class Store(Protocol):
         0.1 + 0.2 is 0.3, and numbers that a float would round are returned as `Decimal`.
 
         Raises StreamNotFound, StreamTombstoned, and BeginningRemoved or EventsLost if required events are missing.
+        Raises InvalidRequest, with the fact `version`, at a `$sum` that cannot be added.
         """
 
     async def series(

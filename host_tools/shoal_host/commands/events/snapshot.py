@@ -108,8 +108,9 @@ def save(
             await store.snapshots.save(stream_id, folded.version, folded.state, {KIND: AGGREGATE})
             if doubtful:
                 note(
-                    f"warning: events are missing, so snapshot {doubtful[0]} could not be checked. If it holds a "
-                    f"program's state, delete snapshot {folded.version} again with `shoal snapshot delete --force`"
+                    f"warning: events are missing or wrong, so snapshot {doubtful[0]} could not be checked. If it "
+                    f"holds a program's state, delete snapshot {folded.version} again with "
+                    "`shoal snapshot delete --force`"
                 )
         return folded.version
 
@@ -157,7 +158,11 @@ async def _is_fold(store: Store, saved: Snapshot) -> bool | None:
         for event in page.events:
             if event.version <= saved.version:
                 is_whole &= not event.lost
-                folded = {} if event.lost else foldl([event], folded)
+                try:
+                    folded = {} if event.lost else foldl([event], folded)
+                except InvalidRequest:  # a snapshot is the remedy for a sum that cannot be added
+                    folded = {}
+                    is_whole = False
         start = page.next
     if is_whole:
         return state == finalize(folded)

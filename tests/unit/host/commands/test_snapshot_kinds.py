@@ -1,6 +1,7 @@
 """`shoal snapshot` leaves the snapshots of programs alone."""
 
 import asyncio
+import shlex
 
 import pytest
 
@@ -58,3 +59,14 @@ def test_an_import_does_not_fold_events_into_a_programs_state(shoal, tmp_path):
     assert versions(copy) == [2]
     kept = copy.json("snapshot", "show", "a")
     assert (kept["data"], kept["metadata"]) == ({"cents": 15}, {"$kind": "Account/1(cents)"})
+
+
+def test_the_command_in_the_error_mends_a_sum_of_a_text(shoal):
+    for amount in ("100", '"5"', "1"):
+        shoal("append", "my account", "paid", f'{{"euro": {{"$sum": {amount}}}}}')
+    error = shoal("aggregate", "my account", code=2).stderr
+    assert "version 1 " in error
+    _, *advised = shlex.split(error.split("`")[1].replace("STATE", """'{"euro": 105}'"""))
+    shoal(*advised)
+    shoal("snapshot", "save", "my account")
+    assert shoal.json("aggregate", "my account")["state"] == {"euro": 106}

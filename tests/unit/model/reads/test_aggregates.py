@@ -8,7 +8,10 @@ import msgspec
 import pytest
 
 from shoal import aggregator
+from shoal.accel import native
+from shoal.accel.aggregate import sum_field
 from shoal.aggregator import Overwrite, Sum, aggregate, finalize, foldl, foldr
+from shoal.errors import InvalidRequest
 from shoal.model.encoding.values import encode_value
 from shoal.types import Event, Limits, NewEvent, Snapshot
 
@@ -28,12 +31,8 @@ def snapshot(data_raw: bytes, content_type: str | None = None) -> Snapshot:
         ([{"a": Sum(2)}], {"a": 10}, {"a": Sum(12)}),
         ([{"a": Sum(2)}], {"a": Overwrite(10)}, {"a": Sum(12)}),
         ([{"a": Sum(2)}], {"a": {"$overwrite": 10}}, {"a": Sum(12)}),
-        ([{"a": Sum(2)}], {"a": Overwrite("10")}, {"a": Sum(2)}),
+        ([{"a": Sum(2)}], {"a": Overwrite(None)}, {"a": Sum(2)}),
         ([{"a": Sum(7)}, {"a": {"$overwrite": 100}}, {"a": Sum(-1)}], None, {"a": Sum(99)}),
-        ([{"a": Sum("x")}], {"a": 1}, {"a": Sum("x")}),
-        ([{"a": Sum(True)}], {"a": 1}, {"a": Sum(True)}),
-        ([{"a": Sum(2)}], {"a": True}, {"a": Sum(2)}),
-        ([{"a": Sum(2)}], {"a": Sum("x")}, {"a": Sum(2)}),
         ([{"a": Sum(5)}, {"a": Sum(1.5)}], None, {"a": Sum(6.5)}),
         ([{"a": Sum(5)}, {"a": 1}, {"a": Sum(2)}], None, {"a": Sum(3)}),
         ([{"a": Overwrite(1)}, {"a": Overwrite(2)}, {"b": None}], None, {"a": Overwrite(2), "b": None}),
@@ -47,6 +46,22 @@ def snapshot(data_raw: bytes, content_type: str | None = None) -> Snapshot:
 )
 def test_foldl(events: list[Any], initial: dict[str, Any] | None, state: dict[str, Any]) -> None:
     assert foldl(events, initial) == state
+
+
+@pytest.mark.parametrize("is_pure", [True, False])
+@pytest.mark.parametrize("wrong", ["5", True, float("nan"), float("inf"), [1], {}])
+def test_a_sum_of_or_onto_something_that_is_no_number_raises(wrong: Any, is_pure: bool, monkeypatch) -> None:
+    if is_pure:
+        monkeypatch.setattr(native, "load", lambda _: None)
+    of = [(Sum(wrong), each) for each in ({}, {"a": 1}, {"a": Sum(0.5)}, {"a": None})]
+    onto = [(Sum(2), {"a": each}) for each in (wrong, Overwrite(wrong), Sum(wrong))]
+    for value, initial in of + onto:
+        with pytest.raises(InvalidRequest, match=r"^an item has .* in the field 'a'"):
+            foldl([{"a": value}], initial)
+        with pytest.raises(InvalidRequest, match=r"^version 7 of stream 's'"):
+            foldl([{}, {"stream_id": "s", "version": 7, "data": {"a": value}}, {}], initial)
+    with pytest.raises(InvalidRequest, match="no number"):
+        sum_field([{"a": Sum(wrong)}], "a")
 
 
 def test_foldl_accepts_events_and_skips_binary_data() -> None:
@@ -114,7 +129,6 @@ def test_a_sum_stays_a_number_where_doubles_overflow() -> None:
     for left, right in ((10**400, 1.5), (1e308, 1e308), (-1e308, -(10**308))):
         total = foldl([{"a": Sum(left)}, {"a": Sum(right)}])["a"].value
         assert total == int(left) + int(right)
-    assert foldl([{"a": Sum(1)}, {"a": Sum(float("nan"))}])["a"].value != 1
 
 
 def test_the_aggregator_exports_its_public_names() -> None:
