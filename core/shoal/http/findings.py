@@ -60,7 +60,7 @@ def _is_shared(finding: Finding) -> bool:
     is_of_cluster = finding.kind in KINDS and finding.kind != "disk-full"
     # A fork between members has no subject. A fork between this node and its backups has the subject "backups".
     is_of_cluster |= finding.kind == "history-forked" and not finding.subject
-    # With a subject, `backup-stopped` is about the backups of an absent member, which all others miss.
+    # With a subject, `backup-stopped` names the member whose backups are missed, by itself or by all others.
     is_of_cluster |= finding.kind == "backup-stopped" and bool(finding.subject)
     # All members use the same NATS servers, and have the same stores.
     return is_of_cluster or finding.kind.startswith("nats") or "store" in finding.data

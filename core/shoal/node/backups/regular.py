@@ -6,7 +6,8 @@ member records a *promise* in the store, so that the backups are missed even if 
 
 Two tasks run in the background. `_keep` runs the node's keeper, and `_watch` renews the promise and notes whether the
 members with promises are running. `findings` reports backups as stopped once `MISSED_ROUNDS` intervals have passed
-without a sign of life, or without any member that has promised them.
+without a sign of life, or without any member that has promised them. A node that has lost its `backup_dir` keeps its
+promise, and reports that at once.
 """
 
 from __future__ import annotations
@@ -214,7 +215,11 @@ class RegularBackups(Job):
         return [*findings, *self._missed(now_ms)]
 
     def _missed(self, now_ms: int) -> Iterator[Finding]:
-        """Report each kind of promise whose members have all been absent for too long."""
+        """Report this node's promise if it lacks a directory, and each kind whose members have long been absent."""
+        if self._config.backup_dir is None and (own := self._promises.own(is_remote=False)):
+            whose = f"of the node {own.node_id}"
+            what = f"the regular backups {whose} have stopped, because it was started without `backup_dir`"
+            yield Finding("backup-stopped", "warning", what, f"Set `backup_dir` again. {_TO_END}", whose)
         for is_remote, present_ms in self._present_ms.items():
             promises = [each for each in self._promises.known if each.is_remote == is_remote]
             if not promises or any(map(self._promises.is_present, promises)):
@@ -243,7 +248,10 @@ class RegularBackups(Job):
 
     async def _promise(self) -> bool:
         """Record whether this node makes regular backups, and return whether that needs no further attempt."""
-        every_ms = round(self._config.backup_every * 1_000) if self._config.backup_dir else 0
+        # A setting can get lost by accident, so its absence withdraws no promise. But a card loses its directory only
+        # when the owner tells it to forget the disk.
+        without_directory = 0 if self._dependencies.installation == "card" else None
+        every_ms = round(self._config.backup_every * 1_000) if self._config.backup_dir else without_directory
         # A missing leader and damage have their own findings, and `_watch` tries again.
         with suppress(ShoalError):
             # `set` returns False if there is no store yet. That calls for another attempt only if there is something
