@@ -2,8 +2,8 @@
 
 `CONFIGURATION` lists all keys, which `shoal.config.settings` declares.
 A key `a.b` is `b` in the TOML table `[a]`, or the variable `SHOAL_A_B`. An empty
-variable counts as not set. An unknown `SHOAL_...` variable causes only a warning, because Kubernetes sets such
-variables for a service named shoal.
+variable counts as not set. A variable that is nearly a key's is refused. Any other unknown `SHOAL_...` variable causes
+only a warning, because Kubernetes sets such variables for a service named shoal.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Any, Final, Literal, get_args, get_origin, get_type_hints
 import msgspec
 
 from shoal.config.converters import Converter, choice, one_line, parse_toml, to_boolean, to_path, whole
+from shoal.config.misspelt_variables import refuse_misspelt
 from shoal.config.settings import (
     DEFAULT_JETSTREAM_CLUSTER,
     DEFAULT_STORE,
@@ -145,7 +146,8 @@ _CLIENTS_VARIABLES = (
     "SHOAL_NOTIFY",
     "SHOAL_HEARTBEAT",
 )
-_OTHER_VARIABLES: Final = frozenset({CONFIG_FILE_VARIABLE, "SHOAL_PURE", *_CLIENTS_VARIABLES})
+_VARIABLES: Final = (CONFIG_FILE_VARIABLE, *(key.variable for key in CONFIGURATION))
+_OTHER_VARIABLES: Final = frozenset({"SHOAL_PURE", *_CLIENTS_VARIABLES})
 
 Values = dict[str, Any]
 
@@ -164,6 +166,7 @@ def load(
     `argv_values` may use dotted keys or nested mappings. Its values may be strings or typed, and None means not given.
     `complete` gets the given values by their dotted keys, and returns those to use.
     """
+    refuse_misspelt(environ, _VARIABLES, _OTHER_VARIABLES)
     table = parse_toml(toml_text)
     tables = table.pop("stores", [])
     if "store" in table:
@@ -197,7 +200,7 @@ def standard_form(name: str, value: Any) -> Any:
 
 def unknown_variables(environ: Mapping[str, str]) -> list[str]:
     """The variables that begin with `SHOAL_` and are not known to shoald."""
-    known = {key.variable for key in CONFIGURATION} | _OTHER_VARIABLES
+    known = {*_VARIABLES, *_OTHER_VARIABLES}
     return sorted(name for name in environ if name.startswith("SHOAL_") and name not in known)
 
 

@@ -224,9 +224,52 @@ class TestSources:
         assert (config.data_dir, config.timeout_ms, config.telemetry_handlers) == (Path("x"), 9, ())
 
     def test_unknown_variables_are_reported_not_refused(self) -> None:
-        environ = {"SHOAL_DATADIR": "x", "SHOAL_PORT": "tcp://10.0.0.1", "SHOAL_TOKEN": "t", "PATH": "/bin"}
+        environ = {"SHOAL_DATA": "x", "SHOAL_PORT": "tcp://10.0.0.1", "SHOAL_TOKEN": "t", "PATH": "/bin"}
         assert load({}, environ, None) == Config()
-        assert unknown_variables(environ) == ["SHOAL_DATADIR", "SHOAL_PORT"]
+        assert unknown_variables(environ) == ["SHOAL_DATA", "SHOAL_PORT"]
+
+    @pytest.mark.parametrize(
+        ("name", "meant"),
+        [
+            *(
+                (each, "SHOAL_BACKUP_DIR")
+                for each in ("SHOAL_BACKUPDIR", "SHOAL__BACK_UP_DIR_", "SHOAL_BACKUPS_DIR")
+            ),
+            *(
+                (each, "SHOAL_LISTEN")
+                for each in ("SHOAL_LISTE", "SHOAL_LISTAN", "SHOALD_LISTEN", "SHOALLISTEN")
+            ),
+            ("SHOAL_CONFG", "SHOAL_CONFIG"),
+        ],
+    )
+    def test_a_variable_that_is_nearly_a_settings_is_refused(self, name: str, meant: str) -> None:
+        with pytest.raises(ConfigError, match=f"{name}.*did you mean {meant}") as refusal:
+            load({}, {name: "hunter2"}, None)
+        assert "hunter2" not in str(refusal.value)
+        assert load({}, {name: ""}, None) == Config()
+
+    def test_the_variables_of_kubernetes_clients_and_tests_pass(self) -> None:
+        environ = dict.fromkeys(("SHOAL_PORT", "SHOAL_DISCOVERY2_PORT"), "tcp://10.0.0.1:4589")
+        of_services = (
+            "SERVICE_HOST",
+            "SERVICE_PORT",
+            "SERVICE_PORT_HTTP",
+            "PORT_4589_TCP_ADDR",
+            "0_SERVICE_HOST",
+        )
+        own = (
+            "URL",
+            "TOKEN",
+            "TOKEN_FILE",
+            "CA_FILE",
+            "PURE",
+            "NOTIFY",
+            "COMPLETE",
+            "TEST_SEED",
+            "SIM_SEEDS",
+        )
+        environ |= {f"SHOAL_{name}": "1" for name in (*of_services, *own, "LISTXY")}
+        assert load({}, environ | {"SHOALD_OPTIONS": "-"}, None) == Config()
 
 
 class TestAlternativeKeys:
