@@ -3,6 +3,7 @@
 The rules for payload selectors:
 
 - The event's data must have every key of the selector, with an equal value. Nested objects match in the same way.
+- A key with dots stands for that key if the data has it, and otherwise for a path, as in `customer.country`.
 - Lists, and objects inside lists, must be equal as a whole.
 - Numbers are compared as doubles, unless the selector's number is more precise. 1 equals 1.0, but not true or "1".
 - Strings are ordered by code point, and values of different types have no order.
@@ -32,6 +33,7 @@ from shoal.model.machine.stored_ids import decode_tags
 from shoal.model.reads.query import compile_filter
 from shoal.model.reads.selection import Selection, filter_of
 from shoal.model.rows import CONTENT_TYPE, DATA, EVENT_TYPE, STREAM_ID, TAGS, Row
+from shoal.model.series.series import is_index
 from shoal.types import EventFilter, decode_payload
 
 RowTest = Callable[[Row], bool]
@@ -187,12 +189,25 @@ def _all_members(wanted: dict[str, Any]) -> _Test:
         if type(value) is not dict:
             return False
         get = value.get
-        for key, passes in tests:  # noqa: SIM110 - all() with a generator takes twice as long
-            if not passes(get(key, _MISSING)):
+        for key, passes in tests:
+            member = get(key, _MISSING)
+            if not passes(_at_path(value, key) if member is _MISSING and "." in key else member):
                 return False
         return True
 
     return test
+
+
+def _at_path(value: Any, path: str) -> Any:
+    """Follow a dotted path through objects and lists."""
+    for step in path.split("."):
+        if type(value) is dict:
+            value = value.get(step, _MISSING)
+        elif type(value) is list and is_index(step) and int(step) < len(value):
+            value = value[int(step)]
+        else:
+            return _MISSING
+    return value
 
 
 def _member_tests(key: str, wanted: Any) -> list[tuple[str, _Test]]:
