@@ -112,19 +112,6 @@ async def test_a_waiting_consumer_gets_what_it_had_read_past(store):
     assert positions(await waiting) == [1]
 
 
-async def test_events_before_the_checkpoint_are_reported_and_the_advised_reset_delivers_them(store, caplog):
-    await prepared(store, "old new old")
-    await store.subscriptions.ack_leases("sub", leases(await pull(store, 2)))
-    await store.subscriptions.update("sub", selector=["old", "unused"])
-    assert "not delivered" not in caplog.text
-    assert (await store.subscriptions.update("sub", selector=BOTH)).checkpoint == 3
-    assert "the one at position 2, are not delivered" in caplog.text
-    assert "shoal subscription reset sub 1" in caplog.text
-    assert await nothing(store)
-    await store.subscriptions.reset("sub", 1)
-    assert positions(await pull(store, 2)) == [2, 3]
-
-
 async def test_old_and_new_workers_can_start_until_the_selector_is_changed(store, caplog):
     await prepared(store, "old new")
     subscriptions = store.subscriptions

@@ -6,7 +6,7 @@ import warnings
 
 import pytest
 
-from shoal.errors import RemovedEventsWarning, SubscriptionWarning, Timeout
+from shoal.errors import RemovedEventsWarning, Timeout
 from shoal.types import NO_STREAM, NewEvent
 
 
@@ -34,24 +34,13 @@ async def test_a_reset_to_the_beginning_warns_of_removed_events_that_could_match
         assert [(each.category, each.filename) for each in warned] == [(RemovedEventsWarning, __file__)] * 2
 
 
-async def test_wildcards_in_names_and_the_streams_of_other_stores_warn(store):
-    for kind, selector, advice in [
-        ("stream", "order-*", "event_pattern"),
-        ("stream", "$all", "by all"),
-        ("stream", "$ce-order", "event_pattern"),
-        ("event_type", ["paid", "order.*"], "list the types"),
-    ]:
-        with pytest.warns(SubscriptionWarning, match=advice):
-            await store.subscriptions.subscribe(kind, selector, "sub")
-        await store.subscriptions.unsubscribe("sub")
-
-
 async def test_a_warning_that_is_an_error_does_not_fail_a_stored_change(store, caplog):
-    await store.subscriptions.create("stream", "$retention", "sub")
-    assert "shoal has no stream" not in caplog.text
+    await store.streams.append("cut", NO_STREAM, [NewEvent("t", {})] * 2)
+    await store.streams.scavenge("cut", keep_versions=1, require_snapshot=False)
+    await store.subscriptions.create("stream", "cut", "sub", start_from="end")
     with warnings.catch_warnings(action="error"):
-        await store.subscriptions.update("sub", selector="$all")
-    assert "shoal has no stream" in caplog.text
+        assert (await store.subscriptions.reset("sub", "beginning")).checkpoint == 0
+    assert "starts again" in caplog.text
 
 
 async def test_a_timeout_quotes_the_last_failure_of_an_awaited_event(store):

@@ -235,7 +235,7 @@ class Simulation:
     async def _select(self) -> None:
         choices = [each for each in (*SELECTORS, *OTHER_SELECTORS) if each[0] == self.type]
         _, self.selector, self.matches = self.rng.choice(choices)
-        checkpoint = (await self._subscriptions.update(NAME, selector=self.selector)).checkpoint
+        checkpoint = (await self._subscriptions.update(NAME, selector=self.selector, force=True)).checkpoint
         before = self.expected
         self.expected = {at: event[0] for at, event in self.events.items() if self.matches(*event)}
         added = self.expected.keys() - before.keys()

@@ -139,9 +139,13 @@ class _Options(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 class SentOptions(_Options, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Changes of a subscription. A new `selector` keeps the type, and applies after the response's `checkpoint`."""
+    """Changes of a subscription. A new `selector` keeps the type, and applies after the response's `checkpoint`.
+
+    Without `force`, the change is refused if the subscription has passed an event that only the new selector matches.
+    """
 
     selector: Any = UNSET
+    force: bool | UnsetType = UNSET
 
 
 class SentSubscription(_Options, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -280,12 +284,6 @@ def stored(subscription: Subscription) -> StoredSubscription:
         checkpoint=subscription.checkpoint,
         created=timestamp(subscription.created_us),
     )
-
-
-class SavedSubscription(StoredSubscription, frozen=True, kw_only=True, omit_defaults=True):
-    """A subscription that was just created or changed. `warning` says why its selector probably selects nothing."""
-
-    warning: str | None = None
 
 
 class RestartedSubscription(StoredSubscription, frozen=True, kw_only=True, omit_defaults=True):

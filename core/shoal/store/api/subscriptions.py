@@ -145,7 +145,8 @@ class Subscriptions(Protocol):
     async def update(self, name: str, **options: Any) -> Subscription:
         """Change the given options or the `selector` of a subscription, and return it. Raises NotFound, InvalidRequest.
 
-        A new selector keeps the type and the progress, and applies to the events after the returned `checkpoint`.
+        A new selector keeps the type and the progress, and applies to the events after the returned `checkpoint`. It
+        is refused if the subscription has passed an event that only the new selector matches, unless `force=True`.
         """
 
     async def unsubscribe(self, *key: str) -> None:

@@ -3,44 +3,11 @@
 from __future__ import annotations
 
 import logging
-from typing import Final
 
 from shoal.base.caller_warnings import warn_caller
 from shoal.errors import RemovedEventsWarning, SubscriptionWarning
-from shoal.types import Subscription
-
-# This maps the first four characters of other event stores' built-in streams to what shoal has instead.
-_OF_OTHER_STORES: Final = {
-    "$all": "all (--all)",
-    "$ce-": "event_pattern (--pattern) with a pattern such as 'order-*'",
-    "$et-": "event_type (--type)",
-}
 
 _log = logging.getLogger("shoal.store")
-
-
-def selector_mistake(stored: Subscription) -> str | None:
-    """Explain why a valid selector probably selects nothing, or return None."""
-    kind, selector = stored.type, stored.selector
-    names = selector if isinstance(selector, list) else [selector]
-    for name in (each for each in names if isinstance(each, str)):
-        if kind in {"stream", "event_pattern"} and (instead := _OF_OTHER_STORES.get(name[:4])):
-            return f"shoal has no stream {name!r}: subscribe by {instead}"
-        if kind == "stream" and "*" in name:
-            return f"only a stream named exactly {name!r} is selected: subscribe by event_pattern (--pattern)"
-        if kind == "event_type" and "*" in name:
-            return (
-                f"only a type named exactly {name!r} is selected: list the types, or subscribe by "
-                "event_pattern (--pattern), which matches streams, or by all (--all)"
-            )
-    return None
-
-
-def warn_of_selector(stored: Subscription) -> Subscription:
-    """Warn if the subscription probably selects nothing, and return it."""
-    if (mistake := selector_mistake(stored)) is not None:
-        _warn_after_write(SubscriptionWarning(f"subscription {stored.name!r}: {mistake}"))
-    return stored
 
 
 def warn_of_removed(name: str) -> None:

@@ -107,6 +107,10 @@ class AckWriter:
     def _submit(self) -> None:
         if self.requested is None:  # the writer was stopped
             return
+        if (change := self._context.selector_changes.get(self._name)) is not None:
+            # A checkpoint that is found with the old selector could pass events of the new one.
+            change.add_done_callback(lambda _: self._submit())
+            return
         settlement = self._delivery.take_settlement()
         self.in_flight, self.requested = self.requested, None
         command = Settle(

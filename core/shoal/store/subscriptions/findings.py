@@ -7,21 +7,17 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any
 
 from shoal.base.findings import Finding, command, label, parked_events
 from shoal.base.text import counted
 from shoal.errors import ShoalError
 from shoal.model.delivery.losses import Loss
-from shoal.model.delivery.selectors import compile_selector, selects
 from shoal.model.encoding.values import exact_value
-from shoal.model.machine.commands import Definition
 from shoal.model.machine.subscriptions import (
     Owner,
     SubscriptionChange,
@@ -30,16 +26,14 @@ from shoal.model.machine.subscriptions import (
     cause_of_delay,
     output_name,
 )
-from shoal.model.rows import CLOCK_US, POSITION
+from shoal.model.rows import CLOCK_US
 from shoal.model.time.timestamps import Span
-from shoal.store.common.ports import Bounds
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.retention_holds import LOSSES, LOST
 from shoal.store.reads.stream_reads import read_page_within
 from shoal.store.subscriptions.activity import STALLED_MS
 from shoal.store.subscriptions.dispatcher import Dispatcher
 from shoal.store.subscriptions.lag import PAYLOAD_BYTES, PAYLOAD_ROWS, Lag
-from shoal.store.subscriptions.source import matching_rows
 
 APPLYING_SECONDS = 0.2
 READING_SECONDS = 1
@@ -50,10 +44,7 @@ HOUR_US = 3_600_000_000
 LOSS_REPORTED_US = 24 * HOUR_US
 RETRYING_MS = 60_000
 """How long after its first failure an event that is still being retried is reported."""
-PASSED_POSITIONS = 10_000
-"""How far before the checkpoint a change of the selector looks for events that it comes too late for."""
 
-_log = logging.getLogger("shoal.store")
 
 MaySee = Callable[[str, object], bool]
 """Takes a subscription's type and selector, and returns whether the caller may see that subscription."""
@@ -243,29 +234,3 @@ class RecentLosses:
             self._version = page.version + 1 if page.next is None else page.next
             if page.next is None:
                 return
-
-
-async def warn_of_passed_events(context: StoreContext, former: Definition, state: SubscriptionState) -> None:
-    """Log a warning if an event shortly before the checkpoint matches the new selector, but not the `former` one."""
-    old, new = compile_selector(former), compile_selector(state.definition)
-
-    def search(connection: Any, after: int) -> tuple[list[int], int]:
-        bounds = Bounds(after + 1, state.checkpoint, "forward", PAYLOAD_ROWS, PAYLOAD_BYTES)
-        rows, reached = matching_rows(connection, context.queries, new, bounds)
-        return [row[POSITION] for row in rows if not selects(old, row)], reached
-
-    after = max(0, state.checkpoint - PASSED_POSITIONS)
-    passed: list[int] = []
-    while not passed and after < state.checkpoint:
-        try:
-            passed, after = await context.read_applied(search, after)
-        except ShoalError as error:  # The selector is changed, so the call must not fail.
-            _log.warning("subscription %r: cannot check for events that it has passed: %s", state.name, error)
-            return
-    if passed:
-        _log.warning(
-            "subscription %r: the new selector applies after position %d, so earlier events that only it matches, "
-            "such as the one at position %d, are not delivered. To get them, and all later events again, run %s",
-            *(state.name, state.checkpoint, passed[0]),
-            command(context.name, "subscription", "reset", state.name, str(passed[0] - 1)),
-        )

@@ -324,10 +324,17 @@ def test_parked_events_are_listed_and_replayed(tmp_path: Path) -> None:
     assert shell("subscription", "skip", "sub").stdout == "skipped 1 parked event of sub\n"
 
 
-def test_a_reset_behind_removed_events_and_a_wildcard_in_a_name_warn_on_stderr(shoal: Shell) -> None:
+def test_a_selector_is_refused_if_it_matches_nothing_or_skips_events_without_force(shoal: Shell) -> None:
+    shoal("append", "b", "counted", "{}")
     shoal("append", "a*", "counted", "{}")
-    assert "--pattern" in shoal("subscribe", "sub", "a*", "--count", "1").stderr
-    assert "--all" in shoal("subscription", "set", "sub", "selector=$all").stderr
-    assert not shoal("subscription", "set", "sub", "selector=a").stderr
+    assert "--pattern" in shoal("subscribe", "sub", "b*", "--count", "1", code=2).stderr
+    shoal("subscribe", "sub", "a*", "--count", "1")
+    assert "--all" in shoal("subscription", "set", "sub", "selector=$all", code=2).stderr
+    assert "--force" in shoal("subscription", "set", "sub", "selector=b", code=2).stderr
+    assert shoal.json("subscription", "set", "sub", "selector=b", "--force")["selector"] == "b"
+
+
+def test_a_reset_behind_removed_events_warns_on_stderr(shoal: Shell) -> None:
+    shoal("subscribe", "sub", "a", "--count", "1")
     shoal("scavenge", "a", "--before-version", "2", "--no-snapshot", "--yes")
     assert shoal("subscription", "reset", "sub", "beginning").stderr.startswith("warning: subscription 'sub'")

@@ -39,9 +39,8 @@ from shoal.model.capabilities import ACTIVE_CONSUMER, AS_OF, CREATED, PULL_ID
 from shoal.model.response_json import AllStats, Attended, Checkpoint, Processed, Replayed, Skipped
 from shoal.store.api import SubscriptionCheck
 from shoal.store.common.read_memory import charged_to
-from shoal.store.common.subscription_warnings import selector_mistake
 from shoal.store.subscriptions.subscriptions import LocalSubscriptions
-from shoal.types import Delivered, ParkedPage, Subscription, SubscriptionStats
+from shoal.types import Delivered, ParkedPage, SubscriptionStats
 
 _ONE: Final = "/subscriptions/{name}"
 _SETTLED: Final = Response(
@@ -91,8 +90,8 @@ async def all_stats(call: Call, query: ReadQuery) -> web.StreamResponse:
     "append",
     "Create a subscription",
     {
-        201: Response("The subscription was created", bodies.SavedSubscription, headers=("Location",)),
-        200: Response("The subscription already existed with the same definition", bodies.SavedSubscription),
+        201: Response("The subscription was created", bodies.StoredSubscription, headers=("Location",)),
+        200: Response("The subscription already existed with the same definition", bodies.StoredSubscription),
     },
     Body(bodies.SentSubscription),
     problems=(AlreadyExists, BodyTooLarge, NotFound),
@@ -115,13 +114,7 @@ async def create(call: Call, query: NoQuery) -> web.StreamResponse:
             ) from error
         raise
     headers = {"Location": call.request.raw_path.partition("?")[0]} if new else None
-    return call.respond(_saved(made), status=201 if new else 200, headers=headers)
-
-
-def _saved(subscription: Subscription) -> bodies.SavedSubscription:
-    return bodies.SavedSubscription(
-        **asdict(bodies.stored(subscription)), warning=selector_mistake(subscription)
-    )
+    return call.respond(bodies.stored(made), status=201 if new else 200, headers=headers)
 
 
 @ROUTES.add(
@@ -137,7 +130,7 @@ async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
     _ONE,
     "append",
     "Change the options or the selector of a subscription",
-    Response("The subscription", bodies.SavedSubscription),
+    Response("The subscription", bodies.StoredSubscription),
     Body(bodies.SentOptions),
     by_leader=True,
 )
@@ -145,7 +138,7 @@ async def change(call: Call, query: NoQuery) -> web.StreamResponse:
     """Change a subscription. Only the leader knows from which checkpoint a new selector applies."""
     sent = await call.decoded(bodies.SentOptions)
     changed = await call.store.subscriptions.change(call.subscription, sent.fields, _check_of(call))
-    return call.respond(_saved(changed))
+    return call.respond(bodies.stored(changed))
 
 
 @ROUTES.add(
