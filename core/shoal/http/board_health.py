@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, Literal
@@ -20,6 +21,7 @@ from shoal.system.temperatures import board_temperatures
 Level = Literal["ok", "elevated", "critical"]
 
 _LEVELS: Final[tuple[Level, ...]] = ("ok", "elevated", "critical")
+_OF_FINDINGS: Final[dict[str, Level]] = {"info": "ok", "warning": "elevated", "critical": "critical"}
 _ELEVATED: Final = 0.70
 _CRITICAL: Final = 0.85
 _DISK_ELEVATED: Final = 0.90
@@ -88,11 +90,13 @@ class BoardClock(msgspec.Struct, frozen=True):
 
 
 class Health(msgspec.Struct, frozen=True):
-    """The health of the board. `level` is the worst rating among memory, disk and temperatures.
+    """The health of the board. `level` is the worst among memory, disk, temperatures and `findings`.
+
+    A finding of the level `warning` counts as `elevated`, and one of the level `info` as `ok`.
 
     `conflict` describes a node identity conflict, as in `GET /v1/cluster`. `problems` lists what the board's firmware
-    reports, trouble with NATS, why archives cannot be written, and on the leader the failing connectors. With a
-    conflict or a problem, `level` is at least `elevated`. `nats` is null unless the node runs on JetStream.
+    reports, trouble with NATS, why archives cannot be written, and on the leader the failing connectors.
+    `nats` is null unless the node runs on JetStream.
 
     `findings` has every problem and notice that the token may see, as values. `problems` has some of them as texts.
 
@@ -180,6 +184,11 @@ def read_health(data_dir: Path, now_s: float) -> Health:
         process=own,
         under_voltage_ago_s=SUPPLY.watch(),
     )
+
+
+def worst_level(of_readings: Level, findings: Iterable[Finding]) -> Level:
+    """Return the level of a node that has these readings and findings."""
+    return max([of_readings, *(_OF_FINDINGS[each.level] for each in findings)], key=_LEVELS.index)
 
 
 def _space(total: int, used: int, available: int, elevated: float, critical: float) -> Space:

@@ -52,10 +52,10 @@ async def test_the_leaders_unmounted_archive_shows_in_health_and_in_commands_sen
             return json.loads((await asyncio.to_thread(CliRunner().invoke, main, line)).stdout)
 
         await shoal("retention", "set", "s", "--max-count", "5", "--archive", "usb")
-        assert (await leader.http.call("GET", "/v1/health")).json["level"] == "ok"
+        assert (await leader.http.call("GET", "/v1/health")).json["problems"] == []
         (one / MARKER).unlink()
         health = (await leader.http.call("GET", "/v1/health")).json
-        assert health["level"] == "elevated"
+        assert ("archive", "warning") in [(each["kind"], each["level"]) for each in health["findings"]]
         assert (await shoal("retention", "list"))["notes"] == health["problems"]
         (step,) = [each for each in (await shoal("doctor"))["steps"] if "not mounted" in each["what"]]
         assert leader.http.url in step["step"]

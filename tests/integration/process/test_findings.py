@@ -7,11 +7,13 @@ import json
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from shoal import ANY_VERSION, NewEvent, connect
 from shoal.base.findings import Finding
 from shoal.features.alarms.feature import Alarms
 from shoal.features.board_agent import agent_proxy
+from shoal.http.routes.admin import operations
 from shoal.http.single_node import SingleNode
 from shoal.node.node import Node
 from shoal.store import retention
@@ -124,6 +126,39 @@ async def test_a_node_reports_its_cluster(node, monkeypatch):
     quorum, down = await findings(node, "no-quorum", "member-down")
     assert (quorum["level"], down["subject"], down["data"]) == ("critical", "barn", {})
     assert [each["level"] for each in (await report(node.url, code=5))["problems"]] == ["error", "warning"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "level", "reading", "expected", "code"),
+    [
+        ("journal-mended", "info", "ok", "ok", 0),
+        ("backup-failed", "warning", "ok", "elevated", 0),
+        ("backup-failed", "warning", "critical", "critical", 0),
+        ("of-a-later-release", "critical", "elevated", "critical", 1),
+        ("no-leader", "critical", "ok", "critical", 1),
+    ],
+)
+async def test_the_level_is_the_worst_and_the_doctor_fails_for_a_critical_finding(
+    node, monkeypatch, kind, level, reading, expected, code
+):
+    async def found(_self, *, names):
+        return [Finding(kind, level, "it is so", "")]
+
+    read = operations.read_health
+    monkeypatch.setattr(operations, "read_health", lambda *given: replace(read(*given), level=reading))
+    monkeypatch.setattr(Node, "findings", found)
+    assert (await node.call("GET", "/v1/health")).json["level"] == expected
+    assert (await node.call("GET", "/readyz")).status == 200
+    await shoal("doctor", "--url", node.url, code=code)
+
+
+async def test_a_node_that_refuses_appends_is_critical_and_fails_the_doctor_once(node, monkeypatch):
+    monkeypatch.setattr(
+        SingleNode, "view", lambda self, view=SingleNode.view: view(self) | {"disk_full": True}
+    )
+    assert (await node.call("GET", "/v1/health")).json["level"] == "critical"
+    steps = json.loads((await shoal("doctor", "--url", node.url, "--json", code=1)).stdout)["steps"]
+    assert ["refuses appends" in each["what"] for each in steps if each["result"] == "FAILS"] == [True]
 
 
 async def test_many_requests_ask_the_agent_once(tmp_path, monkeypatch):

@@ -132,7 +132,7 @@ def _doctor_steps(cluster: Cluster) -> list[dict[str, str]]:
     assert done.stdout, output
     steps = json.loads(done.stdout)["steps"]
     failures = [step["what"] for step in steps if step["result"] == "FAILS"]
-    if failures and all("an election takes" in what for what in failures):
+    if failures and all("an election takes" in what or what == "there is no leader" for what in failures):
         raise NotYet(output)
     assert done.returncode == 0, output
     return steps

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 from email.utils import parsedate_to_datetime
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
@@ -25,12 +25,11 @@ from shoal.observe.cluster_view import Cluster
 from shoal.observe.released_texts import IN_PROBLEMS, of_text
 from shoal_host.admin.cluster_client import (
     ClusterClient,
-    NodeResponse,
     decode_response,
     open_cluster,
     reported_views,
 )
-from shoal_host.admin.diagnosis import NOT_CHECKED, diagnose, https_advice, severity
+from shoal_host.admin.diagnosis import NOT_CHECKED, diagnose, https_advice
 from shoal_host.arguments.options import Target, examples, target_options
 from shoal_host.terminal.exits import ERROR, advice, exiting_with, one_line
 from shoal_host.terminal.output import print_json, print_table
@@ -70,7 +69,7 @@ def doctor(config: str | None, *, target: Target, as_json: bool) -> None:
     """Check address, token, disk, time, discovery, TLS and quorum, and say how to fix what fails.
 
     To check keys, TLS and NATS too, run it on a node with that node's --config or SHOAL_ variables. The exit code
-    is 1 if a check fails, otherwise 0.
+    is 1 if a check fails or a node has a critical finding, otherwise 0.
 
     With --json it prints one document: {"ok", "steps": [{"step", "result", "what", "do"}]}.
     """
@@ -92,6 +91,7 @@ async def _run_checks(config: str | None, target: Target) -> list[Check]:
         rows += await _nats(settings)
     async with open_cluster(target) as client:
         responses = await client.query_members(of_any_cluster=True)
+        of_cluster = diagnose(responses) if reported_views(responses) else None
         # The responses of the given URLs come first, followed by those of the members that they have named.
         for given in responses[: len(client.urls)]:
             if isinstance(given.error, OutdatedNode):
@@ -99,10 +99,10 @@ async def _run_checks(config: str | None, target: Target) -> list[Check]:
             elif timeouts.is_late(given.error):  # asking again would only repeat the wait
                 rows.append(_unreached(given.url, given.error))
             else:
-                rows += await _check_node(client, given.url)
+                rows += await _check_node(client, given.url, of_cluster or ())
         for other in responses:
             if other.url not in client.urls and other.view is not None:
-                rows += await _check_member(client, other.url)
+                rows += await _check_member(client, other.url, of_cluster or ())
         unencrypted = await https_advice(client, responses)
     found = reported_views(responses)
     if settings is not None and settings.mode == "cluster":
@@ -110,7 +110,7 @@ async def _run_checks(config: str | None, target: Target) -> list[Check]:
     if identity is not None:
         rows += await _peer_ports(identity, found, () if settings is None else settings.seeds)
     rows += [Check("HTTPS", "warning", one_line(each.what), each.remedy) for each in unencrypted]
-    return rows + list(_quorum(responses))
+    return rows if of_cluster is None else rows + _quorum(of_cluster)
 
 
 # -- this machine --------------------------------------------------------------------------------
@@ -199,7 +199,7 @@ def _unreached(url: str, error: ShoalError | None) -> Check:
     return Check(f"address {url}", "FAILS", str(error), "check the port, and that shoald is running there")
 
 
-async def _check_node(client: ClusterClient, url: str) -> list[Check]:
+async def _check_node(client: ClusterClient, url: str, of_cluster: Sequence[Finding]) -> list[Check]:
     """Check a node's address, token, disk, clock, readiness and native libraries."""
     try:
         await client.get(url, "/livez")
@@ -220,7 +220,7 @@ async def _check_node(client: ClusterClient, url: str) -> list[Check]:
     if health.conflict:
         rows.append(_row("identity", of_text("identity-conflict", "critical", health.conflict)))
     # The step "disk" has already reported low space.
-    rows += _rows("health", (each for each in health.findings if each.kind != "disk-low"))
+    rows += _rows("health", (each for each in health.findings if each.kind != "disk-low"), of_cluster)
     rows += await check_clock(client, url, reply.headers.get("Date", ""), sent_s)
     try:
         await client.get(url, "/readyz")
@@ -237,18 +237,24 @@ async def _check_node(client: ClusterClient, url: str) -> list[Check]:
     return [*rows, acceleration(info)]
 
 
-async def _check_member(client: ClusterClient, url: str) -> list[Check]:
+async def _check_member(client: ClusterClient, url: str, of_cluster: Sequence[Finding]) -> list[Check]:
     """Report the health problems of another cluster member, for example a leader whose archive is full."""
     step = f"health of {url}"
     try:
-        return _rows(step, (await client.read(url, "/v1/health", Health)).findings)
+        return _rows(step, (await client.read(url, "/v1/health", Health)).findings, of_cluster)
     except ShoalError as error:
         return [Check(step, "warning", str(error), advice(error) or "see the log of that node")]
 
 
-def _rows(step: str, findings: Iterable[Finding]) -> list[Check]:
-    """Return a row for each of a node's findings, except those that the step "quorum" shows."""
-    return [_row(step, each) for each in findings if each.kind not in cluster_findings.KINDS]
+def _rows(step: str, findings: Iterable[Finding], of_cluster: Sequence[Finding] = ()) -> list[Check]:
+    """Return a row for each of a node's findings, except those that the step "quorum" shows from `of_cluster`."""
+    # That step takes the quorum from the best informed member, so it lacks what only a member that is cut off finds.
+    failing = {each.kind for each in of_cluster if each.level == "critical"}
+    return [
+        _row(step, each)
+        for each in findings
+        if each.kind not in cluster_findings.KINDS or (each.level == "critical" and each.kind not in failing)
+    ]
 
 
 def _row(step: str, finding: Finding) -> Check:
@@ -256,7 +262,7 @@ def _row(step: str, finding: Finding) -> Check:
     step = "events" if finding.kind == "clock" else step
     what = one_line(finding.what)
     remedy = one_line(finding.remedy)
-    if severity(finding) == "error":
+    if finding.level == "critical":
         return Check(step, "FAILS", what, remedy)
     # A mere note is "ok", unless it is of a kind that the node's health lists under `problems`.
     return Check(
@@ -399,12 +405,8 @@ async def _probe(identity: TlsIdentity, node_id: str, address: str) -> Check:
     return Check(step, "ok", "its certificate belongs to this cluster")
 
 
-def _quorum(responses: Sequence[NodeResponse]) -> Iterator[Check]:
-    """Yield the warnings and errors that `shoal cluster status` would report, as rows of the doctor's report."""
-    if all(each.view is None for each in responses):
-        return
+def _quorum(findings: Sequence[Finding]) -> list[Check]:
+    """Return the warnings and errors that `shoal cluster status` would report, as rows of the doctor's report."""
     # The only note that is kept says that a member could not be checked, so that the report does not seem complete.
-    findings = [each for each in diagnose(responses) if each.level != "info" or each.kind == NOT_CHECKED]
-    yield from (_row("quorum", each) for each in findings)
-    if not findings:
-        yield Check("quorum", "ok", "the cluster accepts writes")
+    rows = [_row("quorum", each) for each in findings if each.level != "info" or each.kind == NOT_CHECKED]
+    return rows or [Check("quorum", "ok", "the cluster accepts writes")]

@@ -18,7 +18,7 @@ import shoal
 from shoal.accel.native import Implementation, implementations
 from shoal.base.findings import one_per_cause
 from shoal.errors import NoLeader, NoQuorum, ShuttingDown, StorageError, Unavailable
-from shoal.http.board_health import BoardClock, Health, read_health
+from shoal.http.board_health import BoardClock, Health, read_health, worst_level
 from shoal.http.findings import collect
 from shoal.http.protocol import negotiation
 from shoal.http.protocol.context import Call
@@ -199,18 +199,14 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
     conflict = view.get("conflict", "")
     nats = msgspec.convert(view.get("nats"), NatsReplicas | None)
     findings = await collect(context, call.access, found)
-    problems = as_problems(findings)
     backup_us = context.node.jobs.backups.last_us
-    level = "elevated" if found.level == "ok" and (problems or conflict) else found.level
-    if any(each.kind == "damage" for each in findings):
-        level = "critical"
     return call.respond(
         msgspec.structs.replace(
             found,
-            level=level,
+            level=worst_level(found.level, findings),
             clock=clock,
             conflict=conflict,
-            problems=problems,
+            problems=as_problems(findings),
             nats=nats,
             days_until_full=context.node.jobs.days_until_full,
             findings=tuple(one_per_cause(findings)),
