@@ -18,8 +18,8 @@ SUBSCRIPTION = "mails"
 
 
 def subscribe(store: shoal.Store) -> Consumer:
-    """Return the consumer for `send`. It is `ordered`, so that no receipt overtakes a confirmation that has failed."""
-    return store.subscriptions.subscribe("event_pattern", ORDERS, SUBSCRIPTION, ordered=True)
+    """Return the consumer for `send`. Each order keeps its sequence, so no receipt overtakes a confirmation that has failed."""
+    return store.subscriptions.subscribe("event_pattern", ORDERS, SUBSCRIPTION)
 
 
 async def send(outbox: Path, event: shoal.Event) -> None:

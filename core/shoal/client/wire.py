@@ -29,6 +29,7 @@ from shoal.model import append_frames
 from shoal.model.encoding.values import encode_value
 from shoal.model.event_json import ReadEvent, ReadSnapshot, microseconds
 from shoal.model.machine.commands import ProposedEvent, Write
+from shoal.model.machine.subscription_options import in_effect
 from shoal.model.time.timestamps import YEAR_US
 from shoal.types import (
     CBOR,
@@ -37,9 +38,9 @@ from shoal.types import (
     Condition,
     Delivered,
     ParkedEvent,
+    PausingOptions,
     Query,
     Subscription,
-    SubscriptionOptions,
     SubscriptionType,
     decode_payload,
     timestamp,
@@ -126,7 +127,7 @@ class AppendedManyResponse(msgspec.Struct):
     duplicate: bool = False
 
 
-class ReadSubscription(SubscriptionOptions, frozen=True, kw_only=True, forbid_unknown_fields=False):
+class ReadSubscription(PausingOptions, frozen=True, kw_only=True, forbid_unknown_fields=False):
     """A subscription in a response, with its options as top-level fields. Unknown fields are ignored."""
 
     name: str
@@ -139,8 +140,8 @@ class ReadSubscription(SubscriptionOptions, frozen=True, kw_only=True, forbid_un
 
     def subscription(self) -> Subscription:
         """Convert to a `Subscription`."""
-        options = SubscriptionOptions(
-            **{name: getattr(self, name) for name in SubscriptionOptions.__struct_fields__}
+        options = in_effect(
+            PausingOptions(**{name: getattr(self, name) for name in PausingOptions.__struct_fields__})
         )
         created_us = microseconds(self.created)
         selector = exact_value(bytes(self.selector), None)

@@ -17,7 +17,7 @@ from shoal.http.protocol.params import WITHOUT_DEFAULT
 from shoal.http.protocol.preconditions import MATCH, NONE_MATCH, READS
 from shoal.http.protocol.problems import PROBLEM_TYPE, STATUS, Problem
 from shoal.http.protocol.routing import Response, Route
-from shoal.model.capabilities import ACTIVE_CONSUMER, AS_OF, CREATED, KEPT_SNAPSHOTS, PULL_ID
+from shoal.model.capabilities import ACTIVE_CONSUMER, AS_OF, CREATED, KEPT_SNAPSHOTS, PULL_ID, RECEIVED
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.receipts import PROGRESS, PROGRESS_FORM, RECEIPTS
 from shoal.types import MAX_VERSION, Limits
@@ -84,6 +84,13 @@ _HEADERS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     CREATED: (
         "The subscription's `created`, in microseconds since 1970. One that was created at another time is not found.",
         {"type": "integer", "minimum": 0},
+    ),
+    RECEIVED: (
+        (
+            "The `lease` of the last event that this consumer has received. With it, an ordered subscription also "
+            "delivers the next events of the streams whose earlier events the consumer still holds."
+        ),
+        {"type": "string"},
     ),
     ACTIVE_CONSUMER: (
         "The percent-encoded name of the consumer that the caller has last seen active. A new leader keeps its turn.",

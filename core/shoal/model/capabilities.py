@@ -31,6 +31,12 @@ SUPPORTED: Final = ", ".join(get_args(Capability))
 PULL_ID: Final = "Shoal-Pull-Id"
 """The header by which a node recognises a repeated pull."""
 
+RECEIVED: Final = "Shoal-Received"
+"""The header with the last lease that a consumer has received, which shows that no response to it was lost."""
+
+DEFAULTS: Final = "Shoal-Defaults"
+"""The header by which shoal's client asks for today's defaults of a subscription. The client of 0.10 lacks it."""
+
 ACTIVE_CONSUMER: Final = "Shoal-Active-Consumer"
 """The header with the consumer that the caller has last seen active."""
 

@@ -47,7 +47,7 @@ class GuideConsumers:
         logging.getLogger("shoal").addHandler(handler)
         programs: dict[str, Callable[[str], Coroutine[Any, Any, None]]] = {
             "loop": self._loop,
-            "run": partial(self._run, ordered=True),
+            "run": self._run,
             "pool": partial(self._run, pool_size=_WORKERS),
             "blocking": self._on_thread,
         }
@@ -117,7 +117,7 @@ class GuideConsumers:
             await asyncio.to_thread(store.close)
 
     def _blocking(self, store: shoal.sync.Store, name: str) -> None:
-        with store.subscriptions.subscribe("all", None, name, ordered=True) as consumer:
+        with store.subscriptions.subscribe("all", None, name, ordered=False) as consumer:
             for event in consumer:
                 time.sleep(_WORK_S)
                 self._handled[name].add(event.position)

@@ -68,7 +68,7 @@ async def test_an_ordered_stream_gets_the_added_events_in_their_places(store, mo
 
 
 async def test_a_retry_keeps_its_delay(store):
-    await prepared(store, "old new")
+    await prepared(store, "old new", ordered=False)
     await store.subscriptions.nack("sub", leases(await pull(store, 1)), delay_ms=60_000)
     await store.subscriptions.update("sub", selector=BOTH)
     assert positions(await pull(store, 1)) == [2]
@@ -76,7 +76,7 @@ async def test_a_retry_keeps_its_delay(store):
 
 
 async def test_events_that_no_longer_match_are_not_retried_or_replayed(store):
-    await prepared(store, "old old old new new", BOTH)
+    await prepared(store, "old old old new new", BOTH, ordered=False)
     retried, parked, in_flight, kept, _ = leases(await pull(store, 5))
     await store.subscriptions.nack("sub", [retried], delay_ms=0)
     await store.subscriptions.nack("sub", [parked, kept], "park")
@@ -131,7 +131,7 @@ async def test_old_and_new_workers_can_start_until_the_selector_is_changed(store
 
 async def test_any_selector_creates_a_missing_subscription_and_excuses_nothing_else(store):
     assert (await store.subscriptions.create("event_type", BOTH, "sub", any_selector=True)).selector == BOTH
-    for kind, options in (("stream", {}), ("event_type", {"ordered": True})):
+    for kind, options in (("stream", {}), ("event_type", {"ordered": False})):
         with pytest.raises(AlreadyExists):
             await store.subscriptions.subscribe(kind, "old", "sub", any_selector=True, **options)
 

@@ -128,7 +128,7 @@ async def test_a_nacked_event_is_redelivered_to_its_consumer(store):
             event = await anext(consumer)
             await consumer.ack(event)
             found.append((event.position, event.attempt))
-    assert sorted(found) == [(1, 2), (2, 1)]
+    assert found == [(1, 2), (2, 2)]
     assert await checkpoint(store) == 2
 
 
@@ -177,7 +177,7 @@ async def test_deleting_the_subscription_ends_its_consumers(store):
 async def test_a_subscription_continues_from_its_checkpoint_after_a_restart(tmp_path):
     async with shoal.open(data_dir=tmp_path) as store:
         await append(store, *range(5))
-        made = await store.subscriptions.create("all", None, "sub", max_retries=3)
+        made = await store.subscriptions.create("all", None, "sub", max_retries=3, ordered=False)
         events = await pull(store, 4)
         await store.subscriptions.ack_leases("sub", leases([events[0], events[2]]))
         await store.subscriptions.nack("sub", leases(events[3:]), "park", reason="kept")

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from shoal.errors import AlreadyExists, InvalidRequest, NotFound
-from shoal.types import SubscriptionOptions
+from shoal.types import ENDLESS_RETRIES, SubscriptionOptions
 from tests.support.fixtures.consumers import LONG_MS, append, known, nothing, positions, pull
 
 
@@ -17,7 +17,9 @@ async def test_a_created_subscription_is_returned_by_get_and_list(store):
     )
     assert (created.name, created.type, created.selector) == ("sub", "tags", {"all": ["a", "b"]})
     assert (created.start_from, created.checkpoint) == ("beginning", 0)
-    assert created.options == SubscriptionOptions(ordered=True, backoff_ms=(1, 2), pool_size=3)
+    assert created.options == SubscriptionOptions(
+        ordered=True, max_retries=ENDLESS_RETRIES, backoff_ms=(1, 2), pool_size=3
+    )
     assert created.created_us > 1_600_000_000_000_000
     assert await store.subscriptions.get("sub") == created
     assert await store.subscriptions.list() == [created]
@@ -96,7 +98,9 @@ async def test_calls_on_a_missing_subscription_raise_not_found(store):
 async def test_an_update_changes_only_the_given_options(store):
     await store.subscriptions.create("all", None, "sub", max_retries=3)
     changed = await store.subscriptions.update("sub", ack_timeout_ms=60_000, backoff_ms=[])
-    assert changed.options == SubscriptionOptions(max_retries=3, ack_timeout_ms=60_000, backoff_ms=())
+    assert changed.options == SubscriptionOptions(
+        ordered=True, max_retries=3, ack_timeout_ms=60_000, backoff_ms=()
+    )
     assert await store.subscriptions.get("sub") == changed
 
 

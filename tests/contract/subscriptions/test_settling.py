@@ -177,7 +177,7 @@ async def test_a_nacked_event_is_redelivered_before_other_events(store):
 
 
 async def test_other_events_are_delivered_during_the_backoff_of_a_nacked_event(store):
-    await prepared(store, backoff_ms=[60_000])
+    await prepared(store, backoff_ms=[60_000], ordered=False)
     first, second = await pull(store, 2)
     assert await store.subscriptions.nack("sub", [first.lease]) == 0
     await store.subscriptions.nack("sub", [second.lease], delay_ms=0)
@@ -187,7 +187,7 @@ async def test_other_events_are_delivered_during_the_backoff_of_a_nacked_event(s
 
 
 async def test_an_event_is_parked_when_it_has_failed_too_often(store):
-    await prepared(store, max_retries=2, backoff_ms=[])
+    await prepared(store, max_retries=2, backoff_ms=[], ordered=False)
     for attempt in (1, 2, 3):
         (event,) = await pull(store, 1)
         assert (event.position, event.attempt) == (1, attempt)
@@ -201,7 +201,7 @@ async def test_an_event_is_parked_when_it_has_failed_too_often(store):
 
 
 async def test_a_nack_can_park_or_skip_an_event_immediately(store):
-    await prepared(store)
+    await prepared(store, ordered=False)
     first, second, third = leases(await pull(store, 3))
     assert await store.subscriptions.nack("sub", [first], "park", reason="ünreadable") == 1
     assert await store.subscriptions.nack("sub", [second], "skip") == 2
@@ -222,7 +222,7 @@ async def test_a_nack_with_an_invalid_action_or_delay_is_refused(store):
 
 
 async def parked_all(store, count: int) -> None:
-    await prepared(store, count)
+    await prepared(store, count, ordered=False)
     await store.subscriptions.nack("sub", leases(await pull(store, count)), "park", reason="all")
 
 
@@ -294,7 +294,7 @@ async def test_events_parked_before_ordering_is_switched_on_hold_back_their_stre
 
 
 async def test_a_skip_after_ordering_is_switched_on_keeps_the_events_that_were_not_parked(store):
-    await prepared(store, 2)
+    await prepared(store, 2, ordered=False)
     first, second = leases(await pull(store, 2))
     await store.subscriptions.nack("sub", [first], "park")
     await store.subscriptions.nack("sub", [second], delay_ms=0)
@@ -304,15 +304,14 @@ async def test_a_skip_after_ordering_is_switched_on_keeps_the_events_that_were_n
 
 
 async def test_a_replay_continues_when_ordering_is_switched_on(store):
-    await prepared(store, 1)
+    await prepared(store, 1, ordered=False)
     await store.subscriptions.nack("sub", leases(await pull(store, 1)), "park")
     await store.subscriptions.replay_parked("sub")
     replayed = leases(await pull(store, 1))
     await store.subscriptions.update("sub", ordered=True)
     await append(store, 2)
-    assert await nothing(store)
-    await store.subscriptions.ack_leases("sub", replayed)
-    assert positions(await pull(store, 1)) == [2]
+    await store.subscriptions.nack("sub", replayed, delay_ms=0)
+    assert positions(await pull(store, 2)) == [1, 2]
 
 
 async def test_a_replayed_event_does_not_overtake_in_an_ordered_stream(store):
@@ -353,7 +352,7 @@ async def test_a_reset_to_the_beginning_redelivers_every_event(store):
 
 
 async def test_a_reset_to_a_position_keeps_the_events_parked_before_it(store):
-    await prepared(store, 4)
+    await prepared(store, 4, ordered=False)
     await store.subscriptions.nack("sub", leases(await pull(store, 4)), "park")
     assert (await store.subscriptions.reset("sub", 2)).checkpoint == 2
     assert positions(await store.subscriptions.parked("sub")) == [1, 2]
@@ -387,7 +386,7 @@ async def test_a_reset_to_the_end_delivers_only_new_events(store):
 
 
 async def test_stats_report_the_progress_of_a_subscription(store):
-    await prepared(store, 5, backoff_ms=[60_000])
+    await prepared(store, 5, backoff_ms=[60_000], ordered=False)
     fresh = await store.subscriptions.stats("sub")
     assert (fresh.name, fresh.checkpoint, fresh.head, fresh.lag) == ("sub", 0, 5, 5)
     assert (fresh.in_flight, fresh.waiting, fresh.parked, fresh.delivered, fresh.redeliveries) == (

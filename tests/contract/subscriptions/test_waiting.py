@@ -62,7 +62,7 @@ async def test_an_event_that_waits_for_its_retry_is_not_processed(store):
 
 
 async def test_a_parked_event_fails_the_wait_at_once_until_it_is_replayed(store):
-    await prepared(store)
+    await prepared(store, ordered=False)
     first, second, third = leases(await pull(store, 3))
     task = await waiting(store, 3)
     await store.subscriptions.nack("sub", [second], "park", reason="no stock")

@@ -91,4 +91,4 @@ async def test_another_pool_size_excuses_no_other_difference(store):
     await store.subscriptions.create("stream", "a", "sub")
     await store.subscriptions.subscribe("stream", "b", "sub", {"pool_size": 2}, any_selector=True)
     with pytest.raises(AlreadyExists, match="different ordered;"):
-        await store.subscriptions.subscribe("stream", "a", "sub", pool_size=2, ordered=True)
+        await store.subscriptions.subscribe("stream", "a", "sub", pool_size=2, ordered=False)

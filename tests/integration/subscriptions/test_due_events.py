@@ -58,6 +58,7 @@ async def process_others(store, count):
 
 async def test_overtaken_events_are_kept_until_they_are_parked(store, monkeypatch):
     monkeypatch.setattr(settlement, "SETTLED_AHEAD", 2)
+    await store.subscriptions.update("sub", ordered=False)
     await append(store, "aaa")
     held = leases(await store.subscriptions.pull("sub"))
     await process_others(store, 6)

@@ -32,6 +32,7 @@ SHOWN = {
     "consumer_timeout_ms": 30_000,
     "pool_size": 1,
     "retention_hold_max_ms": None,
+    "stall_after_ms": 300_000,
     "checkpoint": 3,
     "created": "2023-11-14T22:13:20.000001Z",
 }

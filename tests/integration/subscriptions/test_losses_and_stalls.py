@@ -30,7 +30,7 @@ def clock():
 @pytest.fixture
 async def store(clock):
     made = MemoryStore("main", clock)
-    await made.subscriptions.create("event_type", "p", "sub")
+    await made.subscriptions.create("event_type", "p", "sub", ordered=False)
     return made
 
 
@@ -105,7 +105,7 @@ async def test_what_happens_during_the_count_is_considered(tmp_path, monkeypatch
     monkeypatch.setattr(losses, "count_needed", count_slowly)
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
-        await store.subscriptions.create("all", None, "sub")
+        await store.subscriptions.create("all", None, "sub", ordered=False)
         await append(store, "pp")
         await store.streams.delete("s")
         assert await records(store) == [Loss("sub", "s", 2, 2, parked=1, events=2)]
@@ -188,7 +188,7 @@ async def connected(store):
 
 
 @pytest.mark.parametrize("pulls", [False, True])
-async def test_a_stall_begins_five_minutes_after_an_event_is_due_and_ends_with_the_consumer(
+async def test_a_stall_begins_five_minutes_after_an_event_is_due_and_outlasts_the_consumer(
     store, clock, connected, pulls
 ):
     await append(store, "x")
@@ -202,7 +202,7 @@ async def test_a_stall_begins_five_minutes_after_an_event_is_due_and_ends_with_t
         assert await stalls(store) == expected
     assert not await stalls(store, may_see=False)
     await cancel_and_wait(connected)
-    assert not await stalls(store)
+    assert await stalls(store)
 
 
 @pytest.mark.parametrize("action", ["extend", "ack_leases", None])
@@ -229,8 +229,8 @@ async def test_a_long_retry_delay_is_no_stall(store, clock):
         assert not await stalls(store)
 
 
-async def test_a_nightly_job_is_no_stall(store, clock):
-    await store.subscriptions.update("sub", consumer_timeout_ms=24 * 60 * MINUTE_MS)
+async def test_a_nightly_job_with_a_longer_pause_is_no_stall(store, clock):
+    await store.subscriptions.update("sub", stall_after_ms=24 * 60 * MINUTE_MS)
     for _ in range(2):
         await append(store, "pp")
         clock.advance(23 * 60 * MINUTE_MS)
@@ -240,14 +240,15 @@ async def test_a_nightly_job_is_no_stall(store, clock):
         await store.subscriptions.ack_leases("sub", taken)
 
 
-async def test_a_consumer_that_returns_to_old_work_gets_five_minutes(store, clock):
-    await append(store)
-    for _ in range(2):
+async def test_a_consumer_that_only_comes_and_goes_is_stalled_until_it_acknowledges(store, clock):
+    await append(store, "pp")
+    for expected in (0, 0, 1, 1):
         await store.subscriptions.pull("sub")
-        assert not await stalls(store)
         await store.subscriptions.leave("sub", "default")
-        clock.advance(10 * MINUTE_MS)
-        assert not await stalls(store)
+        clock.advance(2 * MINUTE_MS)
+        assert await stalls(store) == expected
+    await store.subscriptions.ack_leases("sub", leases(await store.subscriptions.pull("sub", 1)))
+    assert not await stalls(store)
 
 
 @pytest.mark.slow

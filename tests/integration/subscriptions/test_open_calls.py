@@ -100,7 +100,7 @@ async def test_events_leased_to_a_leaving_consumer_go_to_others(node, subscripti
 async def parked_events(node: Any, subscriptions: Any, count: int) -> None:
     """Appends events, and parks all of them."""
     await append(node, count)
-    await subscriptions.create("all", None, "sub", max_in_flight=10_000)
+    await subscriptions.create("all", None, "sub", max_in_flight=10_000, ordered=False)
     await subscriptions.nack("sub", leases(await subscriptions.pull("sub", count)), "park")
 
 
@@ -460,7 +460,7 @@ async def test_retries_are_reported_a_minute_after_the_first_failure_until_they_
     async def reported(*, may_see: bool = True) -> list[Any]:
         return [(each.kind, each.data) for each in await subscriptions.progress.findings(lambda *_: may_see)]
 
-    await subscriptions.create("all", None, "sub", backoff_ms=[])
+    await subscriptions.create("all", None, "sub", backoff_ms=[], ordered=False)
     await append(node)
     for _ in range(2):
         assert await reported() == []
@@ -472,7 +472,14 @@ async def test_retries_are_reported_a_minute_after_the_first_failure_until_they_
     assert await reported() == [
         (
             "subscription-retrying",
-            {"count": 1, "position": 1, "store": "main", "cause": "subscription-stalled main/sub"},
+            {
+                "count": 1,
+                "position": 1,
+                "stream_id": "s",
+                "version": 0,
+                "store": "main",
+                "cause": "subscription-stalled main/sub",
+            },
         )
     ]
     assert await reported(may_see=False) == []

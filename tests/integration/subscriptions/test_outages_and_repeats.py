@@ -57,7 +57,7 @@ async def test_a_repeated_pull_leases_no_other_events(tmp_path):
         return {each["position"]: each["lease"] for each in reply.json["events"]}
 
     async with running_node(tmp_path) as node, shoal.connect(node.url) as store:
-        await store.subscriptions.create("all", None, "own")
+        await store.subscriptions.create("all", None, "own", ordered=False)
         assert await pull("a") == {}
         await node.append("s", 1, 2)
         first = await pull("a")

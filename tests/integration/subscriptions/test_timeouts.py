@@ -173,16 +173,3 @@ async def test_extending_a_lease_keeps_the_consumer_alive(node, subscriptions, c
             assert await subscriptions.extend("sub", leases(batch[:1])) == 0
         assert places(await more) == [3]
         assert await subscriptions.ack_leases("sub", leases(batch)) == 2
-
-
-@pytest.mark.parametrize("ordered", [False, True])
-async def test_a_retry_after_later_events_is_logged_once_unless_ordered(node, subscriptions, caplog, ordered):
-    await append(node)
-    await append(node)
-    await subscriptions.create("all", None, "sub", backoff_ms=[], ordered=ordered)
-    failed, *_ = await subscriptions.pull("sub", 10, consumer="me")
-    assert "delivered again" not in caplog.text
-    for _ in range(2):
-        await subscriptions.nack("sub", [failed.lease])
-        failed, *_ = await subscriptions.pull("sub", 10, consumer="me")
-    assert caplog.text.count("is delivered again after later events") == (not ordered)

@@ -85,7 +85,7 @@ class ScriptedSubscriptions:
         return list(self.stored.values())
 
     async def create_or_find(
-        self, name: str, fields: Mapping[str, Any], _as_of: int | None
+        self, name: str, fields: Mapping[str, Any], _as_of: int | None, **_: Any
     ) -> tuple[Subscription, bool]:
         self._record("create_or_find", name, dict(fields))
         new = name not in self.stored
@@ -107,7 +107,7 @@ class ScriptedSubscriptions:
         self._record("unsubscribe", *key)
 
     async def pull(
-        self, name: str, count: int, wait_ms: int, consumer: str, _key: str = "", *, former: str = ""
+        self, name: str, count: int, wait_ms: int, consumer: str, _key: str = "", **_: Any
     ) -> list[Delivered]:
         self._record("pull", name, count, wait_ms, consumer)
         if self.events or not wait_ms:

@@ -21,7 +21,7 @@ from tests.support.promises.rest import come_to_rest
 from tests.support.promises.shapes import shape
 
 DISTURBANCES: Final = (
-    *("retry", "park", "park last", "skip", "through", "extend", "leave", "timeout"),
+    *("retry", "park", "park last", "skip", "through", "extend", "leave", "timeout", "pull more"),
     *("replay", "replay one", "discard", "discard one", "reset"),
     *("delete", "scavenge", "force", "retention", "failover", "failed write"),
 )
@@ -104,11 +104,13 @@ class World:
         steps: dict[str, Step] = {
             f"{action}: {consumer}": partial(self._answer, consumer, action, hand[0]) for action in ANSWERS
         }
+        if len(hand) < self._appended and consumer not in self._in_vain:
+            steps[f"pull more: {consumer}"] = partial(self._pull, consumer, 1)
         steps[f"leave: {consumer}"] = partial(self._leave, consumer)
         steps[f"extend: {consumer}"] = partial(self._observer.extend, hand[-1])
         if len(hand) > 1:
             steps[f"park last: {consumer}"] = partial(self._answer, consumer, "park", hand[-1])
-        if len(self._hands) == 1:  # With several consumers, the manual warns that this can lose events.
+        if len(self._hands) == 1:  # Several consumers share by `round_robin`, which refuses this.
             steps[f"through: {consumer}"] = partial(self._ack_through, consumer)
         return steps
 
@@ -196,8 +198,10 @@ class World:
         self._appended += 1
 
     async def _pull(self, consumer: str, count: int) -> None:
-        self._hands[consumer] = await self._observer.pull(consumer, count)
-        self._in_vain = set() if self._hands[consumer] else self._in_vain | {consumer}
+        pulled = await self._observer.pull(consumer, count)
+        again = {each.event for each in pulled}
+        self._hands[consumer] = [each for each in self._hands[consumer] if each.event not in again] + pulled
+        self._in_vain = set() if pulled else self._in_vain | {consumer}
 
     async def _answer(self, consumer: str, action: Action, leased: Leased) -> None:
         hand = self._hands[consumer]

@@ -116,7 +116,9 @@ async def consumed(store: Any) -> list[Any]:
             await subscription.ack(event)
             if len(found) == len(EVENTS):
                 break
-    found.append(await outcome(subscriptions.create("tags", ["room:0"], "pulled", max_retries=3)))
+    found.append(
+        await outcome(subscriptions.create("tags", ["room:0"], "pulled", max_retries=3, ordered=False))
+    )
     first, second = [event.lease for event in await subscriptions.pull("pulled", 2)]
     calls = (
         subscriptions.nack("pulled", [first], "park", reason="no such room"),

@@ -58,7 +58,7 @@ class Simulation:
             "ack_timeout_ms": ACK_TIMEOUT_MS,
             "consumer_timeout_ms": ACK_TIMEOUT_MS,
             "max_in_flight": self.rng.choice((1, 4, 50)),
-            "max_retries": self.rng.choice((0, 2, 20)),
+            "max_retries": self.rng.choice((0, 2, 20, None)),
             "backoff_ms": self.rng.choice(([], [10, 700])),
             "strategy": self.rng.choice(("single", "round_robin", "by_stream")),
             "ordered": self.rng.random() < 0.4,
@@ -77,6 +77,7 @@ class Simulation:
         self.parked: set[int] = set()
         self.skipped: set[int] = set()
         self.held: dict[str, list[Delivered]] = {f"c{number}": [] for number in range(self.rng.randint(1, 4))}
+        self.received: dict[str, str] = {}
         self.checkpoint = 0
         self.trace: list[str] = []
         self.tally: Counter[str] = Counter()
@@ -145,13 +146,16 @@ class Simulation:
         consumer = self._some_consumer()
         count = self.rng.choice((1, 3, 100))
         got = await self._over_link(
-            lambda: self._subscriptions.pull(NAME, count, 0, consumer), repeatable=False
+            lambda: self._subscriptions.pull(
+                NAME, count, 0, consumer, received=self.received.get(consumer, "")
+            ),
+            repeatable=False,
         )
         self.trace.append(f"pull {consumer} {[(e.position, e.attempt) for e in got or []]}")
         # Only deliveries respect the limit. A late consumer may take back expired leases beyond it.
         if got and (delivery := self._current_delivery()) is not None:
             assert delivery.in_flight <= delivery.options.max_in_flight
-        done = self.settled | self.parked | self.optional
+        done = self.settled | self.parked | self.optional | {event.position for event in self.held[consumer]}
         for event in got or []:
             assert event.position in self.expected, f"{event.position} does not match"
             assert event.position not in self.acked, f"{event.position} was acknowledged"
@@ -164,6 +168,7 @@ class Simulation:
                 done.add(event.position)
             self.had[event.position] += 1
             self.held[consumer].append(event)
+            self.received[consumer] = event.lease
 
     async def _ack(self) -> None:
         consumer = self._some_consumer()
@@ -198,6 +203,7 @@ class Simulation:
         """A consumer loses the events that it held, with or without notifying the node."""
         consumer = self._some_consumer()
         self.held[consumer] = []
+        self.received.pop(consumer, None)
         self.trace.append(f"crash {consumer}")
         if self.rng.random() < 0.5:
             await self._over_link(lambda: self._subscriptions.leave(NAME, consumer))

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import errno
+import importlib
 import io
 import os
 import select
 import shlex
+import stat
 import sys
 from collections.abc import Mapping
 from typing import Any
@@ -43,6 +45,34 @@ def wait_until_writable(descriptor: int, timeout_ms: int) -> bool:
     poll = any_select.poll()
     poll.register(descriptor, any_select.POLLOUT)
     return bool(poll.poll(timeout_ms))
+
+
+def is_read(descriptor: int) -> bool:
+    """Return whether the reader of a pipe or socket has taken all that was written. Raises BrokenPipeError.
+
+    Any other file counts as read, and so does every file on Windows, which cannot tell.
+    """
+    status = os.fstat(descriptor)
+    is_pipe = stat.S_ISFIFO(status.st_mode)
+    if not IS_POSIX or not (is_pipe or (stat.S_ISSOCK(status.st_mode) and sys.platform == "linux")):
+        return True
+    termios: Any = importlib.import_module("termios")
+    any_select: Any = select
+    poll = any_select.poll()
+    poll.register(descriptor, any_select.POLLOUT)
+
+    def has(flags: int) -> bool:
+        return any(events & flags for _, events in poll.poll(0))
+
+    # This is asked first, because a reader may take the rest and exit between the two questions.
+    is_gone = has(any_select.POLLERR | any_select.POLLHUP)
+    unread = fcntl.ioctl(descriptor, termios.FIONREAD if is_pipe else termios.TIOCOUTQ, bytes(4))
+    # macOS gives the content of a pipe as its size. A socket that is closed with unread data is emptied, with an error.
+    if not (any(unread) or status.st_size or (not is_pipe and has(any_select.POLLERR))):
+        return True
+    if is_gone:
+        raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
+    return False
 
 
 def append_always(descriptor: int) -> None:

@@ -26,6 +26,7 @@ from shoal.model import event_json
 from shoal.model.delivery.definitions import MAX_BACKOFFS, OPTION_RANGES
 from shoal.model.encoding.names import check_stream_id, check_text
 from shoal.model.event_json import RecordedEvent
+from shoal.model.machine.subscription_options import PAUSE
 from shoal.store.common.checks import MAX_BUSY_STREAMS
 from shoal.store.subscriptions.requests import MAX_DELAY_MS, MAX_LEASES
 from shoal.types import (
@@ -111,7 +112,7 @@ class Replay(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Skip(msgspec.Struct, frozen=True, kw_only=True):
-    """Skips all parked events, or only the one at `position`."""
+    """Skips all events that are parked or keep holding up their streams, or only the one at `position`."""
 
     position: _ParkedPosition | None = None
 
@@ -121,7 +122,7 @@ class _Options(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     ack_timeout_ms: Annotated[int, _range_of("ack_timeout_ms")] | UnsetType = UNSET
     max_in_flight: Annotated[int, _range_of("max_in_flight")] | UnsetType = UNSET
-    max_retries: Annotated[int, _range_of("max_retries")] | UnsetType = UNSET
+    max_retries: Annotated[int, _range_of("max_retries")] | UnsetType | None = UNSET
     backoff_ms: _Backoffs | UnsetType = UNSET
     strategy: Strategy | UnsetType = UNSET
     ordered: bool | UnsetType = UNSET
@@ -130,6 +131,7 @@ class _Options(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     consumer_timeout_ms: Annotated[int, _range_of("consumer_timeout_ms")] | UnsetType = UNSET
     pool_size: Annotated[int, _range_of("pool_size")] | UnsetType = UNSET
     retention_hold_max_ms: Annotated[int, _range_of("retention_hold_max_ms")] | UnsetType | None = UNSET
+    stall_after_ms: Annotated[int, _range_of("stall_after_ms")] | UnsetType = UNSET
 
     @property
     def fields(self) -> Mapping[str, Any]:
@@ -151,7 +153,8 @@ class SentOptions(_Options, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 class SentSubscription(_Options, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A new subscription. `type` and `selector` say which events it delivers.
 
-    `start_from` is `beginning` (the default), `end`, or the position after which it begins.
+    `start_from` is `beginning` (the default), `end`, or the position after which it begins. `ordered` is true by
+    default, unless the strategy is `round_robin`. Without `max_retries`, an ordered subscription retries without end.
     """
 
     type: SubscriptionType
@@ -181,8 +184,8 @@ class EventName(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Acks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Acknowledges processed events. Send exactly one of the fields.
 
-    `position` acknowledges the events up to that position of the consumer that got the last of them, except those that
-    wait for a requested retry or behind one. With several consumers, it can lose events, so send `leases` there.
+    `position` acknowledges the delivered events up to that position, except those that wait for a requested retry or
+    behind one. It is refused where it could settle another consumer's events, as with any strategy but `single`.
     """
 
     leases: _Leases | UnsetType = UNSET
@@ -269,6 +272,7 @@ class StoredSubscription(msgspec.Struct, frozen=True, kw_only=True):
     consumer_timeout_ms: int
     pool_size: int
     retention_hold_max_ms: int | None
+    stall_after_ms: int
     checkpoint: int
     created: Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
 
@@ -280,7 +284,7 @@ def stored(subscription: Subscription) -> StoredSubscription:
         type=subscription.type,
         selector=subscription.selector,
         start_from=subscription.start_from,
-        **msgspec.structs.asdict(subscription.options),
+        **msgspec.structs.asdict(subscription.options) | {PAUSE: subscription.options.stall_after_ms},
         checkpoint=subscription.checkpoint,
         created=timestamp(subscription.created_us),
     )

@@ -24,7 +24,18 @@ REMEMBERED_PULLS = 128
 
 
 class _Consumer:
-    __slots__ = ("busy", "grant", "is_awaited", "last_activity", "leased", "pulls", "seen_ms", "waited_for")
+    __slots__ = (
+        "busy",
+        "grant",
+        "is_awaited",
+        "last_activity",
+        "leased",
+        "pulls",
+        "receipt",
+        "seen_ms",
+        "series",
+        "waited_for",
+    )
 
     def __init__(self) -> None:
         self.busy = False
@@ -39,6 +50,9 @@ class _Consumer:
         self.leased: set[int] = set()
         self.pulls = deque[int](maxlen=REMEMBERED_PULLS)
         """The hashes of the keys of the latest pulls that leased events. A key itself may be long."""
+        self.receipt = ""
+        """The last lease that a pull has returned. A pull that repeats it continues `series`."""
+        self.series: object = None
         self.waited_for = ""
         """The active consumer that this standby was last told about."""
 
@@ -138,10 +152,27 @@ class Consumers:
         if (consumer := self._known.get(self._former)) is not None:
             consumer.seen_ms = now_ms
 
-    def remember_pull(self, name: str, key: str) -> None:
+    def continue_series(self, name: str, received: str | None) -> None:
+        """Let the consumer's open pull follow its earlier ones, if the last lease that it was sent is `received`.
+
+        None stands for a caller in this process, to which no response can be lost.
+        """
+        consumer = self._known[name]
+        if consumer.receipt and received in (None, consumer.receipt):
+            consumer.grant.series = consumer.series
+
+    def end_series(self) -> None:
+        """Note that consumers may lack events that are leased to them."""
+        for consumer in self._known.values():
+            consumer.receipt = ""
+
+    def remember_pull(self, name: str, key: str, last_lease: str) -> None:
         """Record that the pull `key` of a registered consumer has leased events."""
+        consumer = self._known[name]
+        consumer.receipt = last_lease
+        consumer.series = consumer.grant.series
         if key:
-            self._known[name].pulls.append(hash(key))
+            consumer.pulls.append(hash(key))
 
     def forget_pull(self, grant: Grant) -> None:
         """Let a repeat of the pull for `grant` count as a new one, because its events were not sent."""

@@ -17,11 +17,14 @@ from shoal.model.encoding.names import check_event_type, check_stream_id, check_
 from shoal.model.encoding.strict_json import check_json
 from shoal.model.encoding.values import encode_value, escape_key, exact_value, plain_number
 from shoal.model.machine.commands import Definition
+from shoal.model.machine.subscription_options import with_options
 from shoal.types import (
+    ENDLESS_RETRIES,
     MAX_VERSION,
     AckDurability,
     Beginning,
     Limits,
+    PausingOptions,
     Strategy,
     SubscriptionOptions,
     SubscriptionType,
@@ -48,6 +51,7 @@ OPTION_RANGES: Final = {
     "pool_size": (1, 256),
     "backoff_ms": (0, _DAY_MS),
     "retention_hold_max_ms": (1, 10 * 365 * _DAY_MS),
+    "stall_after_ms": (_DEFAULTS.stall_after_ms, 10 * 365 * _DAY_MS),
 }
 """The least and the greatest value of each numeric option, or of each of its items. OpenAPI states the same ranges.
 
@@ -96,9 +100,15 @@ def make_options(fields: Mapping[str, Any], base: SubscriptionOptions = _DEFAULT
     """Return `base` with the options in `fields` replaced. Raises InvalidRequest, pointing at the bad option."""
     if not isinstance(fields, Mapping):
         raise InvalidRequest(f"options must be a mapping, not {_describe(fields)}", pointer="")
-    return msgspec.structs.replace(
-        base, **{name: _check_option(name, value) for name, value in fields.items()}
-    )
+    return with_options(base, {name: _check_option(name, value) for name, value in fields.items()})
+
+
+def new_options(fields: Mapping[str, Any], level: int) -> SubscriptionOptions:
+    """Like `make_options`, for a subscription that is created at feature level `level`."""
+    ordered = fields.get("ordered", fields.get("strategy") != "round_robin")
+    # Until the upgrade is confirmed, the previous release may lead again. It would never park an unordered event.
+    retries = ENDLESS_RETRIES if ordered or level > 9 else _DEFAULTS.max_retries
+    return make_options(fields, SubscriptionOptions(ordered=bool(ordered), max_retries=retries))
 
 
 def join_options(options: Any, **named: Any) -> dict[str, Any]:
@@ -112,7 +122,7 @@ def join_options(options: Any, **named: Any) -> dict[str, Any]:
 
 
 def _check_option(name: Any, value: Any) -> Any:
-    if name not in SubscriptionOptions.__struct_fields__:
+    if name not in PausingOptions.__struct_fields__:
         where = escape_key(name) if isinstance(name, str) else _describe(name)
         raise InvalidRequest(f"there is no option {_describe(name)}", pointer=f"/{where}")
     if name in _CHECKED_OPTIONS:
@@ -145,6 +155,13 @@ def _check_backoff(value: Any) -> tuple[int, ...]:
     )
 
 
+def _check_retries(value: Any) -> int:
+    # The number is accepted too, so that the options of one subscription can be given to another.
+    if value is None or (type(value) is int and value == ENDLESS_RETRIES):
+        return ENDLESS_RETRIES
+    return _check_integer(value, *OPTION_RANGES["max_retries"], "max_retries")
+
+
 def _check_hold(value: Any) -> int | None:
     name = "retention_hold_max_ms"
     return None if value is None else _check_integer(value, *OPTION_RANGES[name], name)
@@ -152,6 +169,7 @@ def _check_hold(value: Any) -> int | None:
 
 _CHECKED_OPTIONS: dict[str, Callable[[Any], Any]] = {
     "ordered": _check_ordered,
+    "max_retries": _check_retries,
     "backoff_ms": _check_backoff,
     "retention_hold_max_ms": _check_hold,
 }

@@ -7,8 +7,8 @@ changes to replicate. The caller then calls `confirm` if the batch was applied, 
 - After a timeout, other consumers may take that event and those sent after it. Until they do, the lease stays usable.
 - An event fails when it is nacked, or when it is redelivered because its consumer was lost or too slow.
 - An event that still fails after `max_retries` retries is parked.
-- With `ordered`, an event is delivered together with the earlier events of its stream, or after they are settled. When
-  an event is retried or parked, so are the later events of its stream.
+- With `ordered`, an event is delivered once the earlier events of its stream are settled, or have certainly reached the
+  same consumer. When an event is retried or parked, so are the later events of its stream.
 
 An event that was read and is not durably settled is either an `Item` in the window, whose state `Transitions` changes,
 or part of a leased range, which is the fast path. Ranges exist only while the window is empty. The subscription's
@@ -49,8 +49,19 @@ from shoal.model.delivery.lease_validation import LeaseChecks
 from shoal.model.delivery.leased_ranges import LeasedRanges
 from shoal.model.delivery.settlement import NODE_STOPPED, OVERTAKEN, Settlement, UnreplicatedChanges
 from shoal.model.delivery.transitions import BEHIND_PARKED, Transitions
-from shoal.model.delivery.window import LEASED, NO_GRANT, READY, SETTLING, WAITING, Grant, Item, Window
+from shoal.model.delivery.window import (
+    HOLDING_FAILURES,
+    LEASED,
+    NO_GRANT,
+    READY,
+    SETTLING,
+    WAITING,
+    Grant,
+    Item,
+    Window,
+)
 from shoal.model.machine.commands import Parked
+from shoal.model.machine.subscription_options import in_effect
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
 from shoal.types import NackAction, SubscriptionOptions
@@ -75,7 +86,7 @@ class Delivery:
         extended: Mapping[int, int] | None = None,
         consumers: Consumers | None = None,
     ) -> None:
-        self.options: SubscriptionOptions = state.options
+        self.options: SubscriptionOptions = in_effect(state.options)
         self.scanned = state.checkpoint
         """The position up to which matching events have been read from the store."""
         self.consumers = consumers or Consumers()
@@ -111,6 +122,9 @@ class Delivery:
         self._with_rows: list[Item] = []
         self._highest = 0
         """The highest position that was leased, apart from replays."""
+        self._last_consumer = self._former_consumer = ""
+        self._former_highest = 0
+        """What `_highest` was when `_last_consumer` took over from `_former_consumer`."""
         self._rescan_through = 0
         """How far a former selector or leader is known to have scanned. A rescan lasts while `scanned` is below it."""
 
@@ -125,6 +139,8 @@ class Delivery:
     def change(self, options: SubscriptionOptions) -> None:
         """Switch to new options, keeping existing deadlines."""
         self._split_ranges()
+        if options.ordered != self.options.ordered:
+            self.replays_after = 0  # A failing event may have held some up.
         self.options = options
         self._transitions.change(options)
 
@@ -326,7 +342,7 @@ class Delivery:
         taken: list[Item] = []
         rescan_end = self._rescan_through
         ordered = self.options.ordered
-        self._transitions.ready_queues.begin_call()
+        self._transitions.ready_queues.begin_call(grant)
         while len(taken) < count:
             item = self._transitions.ready_queues.first(consumer)
             # `queued` marks a redelivery, which need not wait for a rescan unless the subscription is ordered.
@@ -354,13 +370,13 @@ class Delivery:
         """
         options = self.options
         if (
-            not 0 < len(rows) <= options.max_in_flight
+            not 0 < len(rows) <= options.max_in_flight - self._transitions.in_flight
             # Earlier events must go first: those in the window, and those that a rescan may still find.
             or self._window
             or rows[0][POSITION] <= self._rescan_through
-            # The consumer must have acked its last range, have the work to itself, and have let no lease expire.
-            or not self._ranges.is_open_to(consumer)
+            # The consumer must have got its earlier ranges, have the work to itself, and have let no lease expire.
             or not self.consumers.is_active(consumer, options)
+            or not self._ranges.is_open_to(self.consumers.grant(consumer))
             or (options.strategy != "single" and self.consumers.count > 1)
             or self.consumers.grant(consumer).late
             # No row may need the special cases of `offer`: it could be settled already, have failed, have an extended
@@ -374,7 +390,7 @@ class Delivery:
         due_ms = now_ms + options.ack_timeout_ms
         self.consumers.add_leases(consumer, self._ranges.lease(rows, tokens, grant, due_ms))
         self._transitions.now_ms = now_ms
-        self._highest = rows[-1][POSITION]
+        self._note_lease(consumer, rows[-1][POSITION])
         self.blocked_by_isolation = False
         self._transitions.in_flight += len(rows)
         self.delivered += len(rows)
@@ -392,24 +408,33 @@ class Delivery:
             self._transitions.ready_queues.add(item)
             # Reserve the event's stream for its consumer, as an individual lease would have done.
             self._transitions.ready_queues.hold(item)
-        if leased:
-            # Only the first event's ack timeout runs. The others wait in `ahead` until the consumer reaches them.
-            first = leased[0]
-            first.grant.current = first
-            first.reached = True
-            first.grant.ahead.extend(leased[1:])
-            self._window.set_deadline(first, LEASED, first.due_ms)
+        for item in leased:
+            # Only the ack timeout of a grant's first event runs. The others wait in `ahead` until they are reached.
+            if item.grant.current is None:
+                item.grant.current = item
+                item.reached = True
+                self._window.set_deadline(item, LEASED, item.due_ms)
+            else:
+                item.grant.ahead.append(item)
+
+    def _note_lease(self, consumer: str, position: int) -> None:
+        if consumer != self._last_consumer:
+            self._former_consumer = self._last_consumer
+            self._former_highest = self._highest
+            self._last_consumer = consumer
+        self._highest = max(self._highest, position)
 
     def _take(self, item: Item, grant: Grant) -> None:
         item.count_attempt(grant.consumer)
         self._transitions.lease(item, grant)
-        if not item.replay and item.position > self._highest:
-            self._highest = item.position
+        self._note_lease(grant.consumer, 0 if item.replay else item.position)
         if item.maybe_poison:
             # The failure is recorded in advance, because a node that crashes cannot record it afterwards.
             self._transitions.record(item, item.failures + 1, NODE_STOPPED, replaying=False)
             if item.needs_isolation(self.options.max_retries):
                 self._isolated = item
+            elif self._isolated is item:
+                self._isolated = None
 
     def mark_sent(self, items: Iterable[Item]) -> None:
         """Update the delivery counters for leased events that are being sent to their consumer."""
@@ -509,16 +534,16 @@ class Delivery:
         self._settle_all(items)
 
     def ack_range(self, tokens: Sequence[str], now_ms: int) -> bool:
-        """Fast path of `ack` for the first events of a batch that was leased as one range.
+        """Fast path of `ack` for the oldest of the events that were leased as ranges.
 
         If `tokens` refer to any other events, this returns False, and the caller must use `ack`.
         """
         acked = self._ranges.ack(tokens, now_ms + self.options.ack_timeout_ms)
-        if acked is None:
+        if not acked:
             return False
-        grant, positions = acked
-        self.consumers.record_activity(grant, now_ms)
-        self.consumers.remove_leases(grant.consumer, positions)
+        for grant, positions in acked:
+            self.consumers.record_activity(grant, now_ms)
+            self.consumers.remove_leases(grant.consumer, positions)
         self._transitions.now_ms = now_ms
         self._transitions.in_flight -= len(tokens)
         return True
@@ -586,14 +611,27 @@ class Delivery:
                 self._transitions.fail(item, reason or "nacked by its consumer", pause_ms)
 
     def ack_through(self, position: int) -> None:
-        """Acknowledge one consumer's events up to `position`. Raises InvalidRequest if it is beyond the last one."""
+        """Acknowledge the delivered events up to `position`.
+
+        Raises InvalidRequest if it is beyond the last one, or if the call could settle another consumer's events.
+        """
+        if self.options.strategy != "single":
+            raise _needs_leases(f"the strategy is {self.options.strategy}")
         if position > max(self.checkpoint, self._highest):
             raise InvalidRequest(
                 f"position {position} is beyond the last delivered position ({self._highest or 'none'})",
                 pointer="position",
             )
         self._split_ranges()
-        self._settle_all(self._window.in_acked_range(position, is_shared=self.options.strategy != "single"))
+        items = self._window.in_acked_range(position)
+        # The call names no consumer. It may be a late one of the former consumer, if that one has got as far. Then it
+        # is harmless only if both consumers mean the same events.
+        both = self._former_consumer, self._last_consumer
+        if position <= self._former_highest and any((each.former, each.consumer) != both for each in items):
+            raise _needs_leases(
+                f"consumer {self._last_consumer!r} has taken over from {self._former_consumer!r}"
+            )
+        self._settle_all(each for each in items if each.consumer == self._last_consumer)
 
     def ack_items(self, items: Sequence[Item]) -> None:
         """Acknowledge delivered events atomically, regardless of which consumer holds them. Raises LeaseExpired."""
@@ -614,6 +652,44 @@ class Delivery:
     def parking(self) -> list[Parked]:
         """Return the records of the events that were parked, and are not in the table yet, unless they were removed."""
         return [each for each in self._changes.parking() if not self._window[each.position].is_removed]
+
+    def held_up(self) -> dict[str, int]:
+        """Map each stream that a failing event holds up to the position of that event."""
+        failing = self._window.failing() if self.options.ordered else []
+        return {item.stream_id: item.position for item in sorted(failing, reverse=True)}
+
+    def set_aside_held_up(self) -> None:
+        """Make room: store the events that wait behind failing ones as replays, to be loaded when their turn comes."""
+        for stream_id, position in self.held_up().items():
+            for item in self._window.of_stream(stream_id):
+                if item.position > position and item.state in (READY, WAITING):
+                    self._transitions.park(
+                        item, f"behind the failing event at position {position}", joins=True
+                    )
+
+    def skip_failing(self, position: int | None) -> int:
+        """Discard the event at `position` if it has failed, or else all that keep failing. Return how many."""
+
+        def is_meant(at: int, failures: int, forgiven: int = 0) -> bool:
+            if position is None:
+                return failures - forgiven >= HOLDING_FAILURES
+            # A new leader forgives a replay all its failures, so those from before count too if there were several.
+            return at == position and (failures > forgiven or failures >= HOLDING_FAILURES)
+
+        items = [
+            each
+            for each in self._window
+            if each.state != SETTLING and is_meant(each.position, each.failures, each.forgiven)
+        ]
+        for item in items:
+            self._transitions.discard(item)
+        unread = [
+            at
+            for at, failures in self._failures.items()
+            if at > self.scanned and is_meant(at, failures) and not self._changes.is_settled(at)
+        ]
+        self._changes.early.update(unread)
+        return len(items) + len(unread)
 
     def hold_back(self, parked: Iterable[Parked]) -> None:
         """Park the waiting events that follow one of `parked` in its stream. They join its replay, if it has one.
@@ -643,9 +719,12 @@ class Delivery:
         """Record that the batch from `take_settlement` was committed and applied."""
         settlement = self._changes.end(decided=True)
         self._ranges.confirm()
+        failed = len(self._window.failed_ms)
         self._transitions.remove_settled(settlement)
         # The events in `before` have just left the window. Those that were parked may already be marked for a replay.
-        if any(each.position in settlement.before for each in settlement.park):
+        # And if one had failed, the replays that it has held up can now be loaded.
+        left = {each.stream_id for each in settlement.park if each.position in settlement.before}
+        if len(self._window.failed_ms) < failed or (left and left - self.held_up().keys()):
             self.replays_after = 0
 
     def revert(self, now_ms: int) -> None:
@@ -668,3 +747,11 @@ class Delivery:
             [each for each in settlement.attempts if not self.is_settled(each[0])],
             [each for each in park.values() if not self.is_settled(each.position)],
         )
+
+
+def _needs_leases(reason: str) -> InvalidRequest:
+    return InvalidRequest(
+        f"{reason}, so an acknowledgement by position could settle events that another consumer has not processed: "
+        "acknowledge by lease, with `ack_leases` or the field `leases`",
+        pointer="position",
+    )

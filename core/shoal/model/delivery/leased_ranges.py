@@ -1,7 +1,7 @@
 """A fast path that leases a whole range of events at once, without creating an `Item` for each event.
 
-It is used only while the subscription has no `Item` in memory, and the consumer acknowledges each batch in order before
-it gets the next. In any other case, `split` first converts the ranges to items.
+It is used only while the subscription has no `Item` in memory, and one consumer acknowledges its oldest events first.
+In any other case, `split` first converts the ranges to items.
 """
 
 # An `Item` is the delivery state of one event, and a `Grant` is the request or connection with which a consumer got its
@@ -10,7 +10,9 @@ it gets the next. In any other case, `split` first converts the ranges to items.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
+from itertools import islice
 from typing import NamedTuple
 
 from shoal.model.delivery.window import LEASED, SETTLING, Grant, Item
@@ -50,14 +52,14 @@ class _Range(NamedTuple):
 class LeasedRanges:
     """Tracks the events delivered to one consumer, as ranges of consecutive events.
 
-    A range passes through three states: leased, acked, and proposed to the Raft log. Only the newest range can be
-    leased.
+    A range passes through three states: leased, acked, and proposed to the Raft log. Each grant has at most one
+    leased range.
     """
 
     def __init__(self) -> None:
         self._proposed: list[_Range] = []
         self._acked: list[_Range] = []
-        self._leased: _Range | None = None
+        self._leased = deque[_Range]()
         self._tokens: list[str] = []
         self._consumer = ""
         self.size = 0
@@ -72,8 +74,9 @@ class LeasedRanges:
 
     @property
     def due_ms(self) -> int | None:
-        """The time at which the lease of the first unacknowledged event ends."""
-        return None if self._leased is None else self._leased.due_ms
+        """The time at which the next lease ends."""
+        # Only the oldest range has had acks, so the deadlines of the others are in ascending order.
+        return min(each.due_ms for each in islice(self._leased, 2)) if self._leased else None
 
     def first(self) -> int | None:
         """The position of the first event in any range, whether leased or acknowledged, or None if there is none."""
@@ -82,14 +85,16 @@ class LeasedRanges:
 
     def first_unsettled(self) -> int | None:
         """The position of the first event that still needs an ack."""
-        return None if self._leased is None else self._leased.positions[0]
+        return self._leased[0].positions[0] if self._leased else None
 
-    def is_open_to(self, consumer: str) -> bool:
-        """Whether `consumer` may lease a new range of events.
+    def is_open_to(self, grant: Grant) -> bool:
+        """Whether a new range may be leased for `grant`.
 
-        It may not while a range is leased, or while the stored ranges belong to another consumer.
+        It may not while the ranges belong to another consumer, or while one is leased that may not have arrived.
         """
-        return self._leased is None and (not self.size or consumer == self._consumer)
+        if self._leased:
+            return self._leased[-1].grant.series is grant.series
+        return not self.size or grant.consumer == self._consumer
 
     def lease(self, rows: Sequence[Row], tokens: list[str], grant: Grant, due_ms: int) -> list[int]:
         """Lease the events in `rows`, with one lease token each from `tokens`, and return their positions.
@@ -99,32 +104,43 @@ class LeasedRanges:
         positions = [row[POSITION] for row in rows]
         stream_ids = [row[STREAM_ID] for row in rows]
         versions = [row[VERSION] for row in rows]
-        self._leased = _Range(positions, stream_ids, versions, grant, due_ms)
-        self._tokens = tokens.copy()
+        if not (self._leased and self._leased[-1].grant is grant):
+            self._leased.append(_Range([], [], [], grant, due_ms))
+        last = self._leased[-1]
+        last.positions.extend(positions)
+        last.stream_ids.extend(stream_ids)
+        last.versions.extend(versions)
+        self._tokens += tokens
         self._consumer = grant.consumer
         self.size += len(rows)
         return positions
 
-    def ack(self, tokens: Sequence[str], due_ms: int) -> tuple[Grant, list[int]] | None:
-        """Acknowledge the oldest leased events, and return their `Grant` and their positions.
+    def ack(self, tokens: Sequence[str], due_ms: int) -> list[tuple[Grant, list[int]]]:
+        """Acknowledge the oldest leased events, and return their positions for each `Grant`.
 
-        The lease of the next event then expires at `due_ms`. If `tokens` are not exactly the lease tokens of the oldest
-        events, return None and change nothing.
+        The lease of a grant's next event then expires at `due_ms`. If `tokens` are not exactly the lease tokens of the
+        oldest events, in any order, return nothing and change nothing.
         """
-        leased = self._leased
-        count = len(tokens)
-        if leased is None or not count or self._tokens[:count] != list(tokens):
-            return None
-        del self._tokens[:count]
-        positions = leased.positions[:count]
-        # Keep the lease deadlines of the acked events, because these events stay leased if the acks cannot be stored.
-        # The first event keeps its current deadline, and the others get `due_ms`.
-        self._acked.append(leased.cut(1, leased.due_ms))
-        if count > 1:
-            self._acked.append(leased.cut(count - 1, due_ms))
-        self._leased = leased._replace(due_ms=due_ms) if self._tokens else None
-        self.unreplicated += count
-        return leased.grant, positions
+        left = len(tokens)
+        oldest = self._tokens[:left]
+        if oldest != list(tokens) and not (len(oldest) == left and set(oldest) == set(tokens)):
+            return []
+        del self._tokens[:left]
+        self.unreplicated += left
+        acked = []
+        while left:
+            leased = self._leased.popleft()
+            count = min(left, len(leased.positions))
+            left -= count
+            acked.append((leased.grant, leased.positions[:count]))
+            # Keep the lease deadlines of the acked events, because these events stay leased if the acks cannot be
+            # stored. The first event keeps its current deadline, and the others get `due_ms`.
+            self._acked.append(leased.cut(1, leased.due_ms))
+            if count > 1:
+                self._acked.append(leased.cut(count - 1, due_ms))
+            if leased.positions:
+                self._leased.appendleft(leased._replace(due_ms=due_ms))
+        return acked
 
     def propose(self) -> None:
         """Mark all acknowledged ranges as proposed.
@@ -151,10 +167,10 @@ class LeasedRanges:
             [item for each in ranges for item in each.items(SETTLING)]
             for ranges in (self._proposed, self._acked)
         )
-        leased = [] if self._leased is None else self._leased.items(LEASED)
+        leased = [item for each in self._leased for item in each.items(LEASED)]
         self._proposed = []
         self._acked = []
-        self._leased = None
+        self._leased.clear()
         self._tokens = []
         self.size = self.unreplicated = 0
         return proposed, acked, leased

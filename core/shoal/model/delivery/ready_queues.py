@@ -19,7 +19,7 @@ from collections import deque
 from heapq import heapify, heappop, heappush
 from typing import Final
 
-from shoal.model.delivery.window import LEASED, PASSED_OVER_MS, READY, SETTLING, WAITING, Item, Window
+from shoal.model.delivery.window import LEASED, PASSED_OVER_MS, READY, SETTLING, WAITING, Grant, Item, Window
 from shoal.types import SubscriptionOptions
 
 ANY_CONSUMER: Final = ""
@@ -104,8 +104,10 @@ class ReadyQueues:
         """A heap of lanes for each queue name. A lane that moves leaves an outdated key behind, which is skipped."""
         self._ready: dict[str, int] = {}
         """The number of ready events in the lanes of each queue."""
-        self._call = 0
-        """The number of the batch that is being leased, which `lease` notes in each item's `call`."""
+        self._series: object = None
+        """The `Grant.series` of the batch that is being leased."""
+        self._withheld: set[Item] = set()
+        """The events that `first` has left out of that series, because an earlier event was sent in another."""
         # A pull may name the streams that its consumer is still working on. Their events are left for a later pull, so
         # that one slow stream does not use up `max_in_flight` and hold up the others.
         self.busy_streams: frozenset[str] = frozenset()
@@ -122,9 +124,6 @@ class ReadyQueues:
         for item in window:
             is_redelivery = item.queued or item.replay
             item.queued = False
-            # `call` numbers the batch in which the item was leased. Reset it, because the new queues restart the
-            # numbering.
-            item.call = 0
             queues.add(item)
             if (item.state == READY and is_redelivery) or item.is_passed_over:
                 queues.add_redelivery(item)
@@ -155,12 +154,17 @@ class ReadyQueues:
         # The double negation rounds the share up.
         return reserved - (-shared // consumers)
 
-    def begin_call(self) -> None:
+    def begin_call(self, grant: Grant) -> None:
         """Start a new batch of event leases.
 
-        In an `ordered` subscription, all in-flight events of a stream must belong to the same batch.
+        In an `ordered` subscription, all in-flight events of a stream must belong to the same series of grants.
         """
-        self._call += 1
+        if grant.series is not self._series:
+            self._series = grant.series
+            for item in self._withheld:
+                if item.state == READY:
+                    self._reposition(item, self._lane(item))
+            self._withheld.clear()
 
     def pass_over(self, consumer: str, busy_streams: frozenset[str]) -> None:
         """Make `first` leave out these streams, and queue again what it has left out of others."""
@@ -201,6 +205,7 @@ class ReadyQueues:
                 return item
             # An earlier event of this stream is still unsettled, so take the stream out of the queue for now.
             self._enqueue(lane, None, None)
+            self._withheld.add(item)
 
     def may_lease_again(self, item: Item) -> bool:
         """Whether `item` can be leased to its previous consumer again without breaking its stream's order."""
@@ -219,6 +224,7 @@ class ReadyQueues:
 
     def remove(self, item: Item) -> None:
         """Forget an item that is leaving the window."""
+        self._withheld.discard(item)
         lane = self._lane(item)
         lane.size -= 1
         if not lane.size:
@@ -251,7 +257,6 @@ class ReadyQueues:
     def lease(self, item: Item) -> None:
         """Dequeue a newly leased item. With `by_stream` or `ordered`, reserve its stream for its consumer."""
         self._count(self._lane(item), -1)
-        item.call = self._call
         if self._by_stream:  # optimisation: skip the call to `hold` in the common case
             self.hold(item)
 
@@ -305,7 +310,7 @@ class ReadyQueues:
 
         The lane's place in that queue depends on its first event.
         """
-        if not self._by_stream:
+        if not self._by_stream or not (lane.ready or lane.sort_key):
             return
         first = lane.first(in_order=self._ordered)
         if first is None or (self._ordered and not self._is_next(first)):
@@ -359,18 +364,15 @@ class ReadyQueues:
     def _is_next(self, item: Item) -> bool:
         """Whether the event may be delivered without breaking the order of its stream.
 
-        That requires the stream's previous event, if any, to be either settled or part of the batch being leased.
+        That requires the stream's previous event, if any, to be settled or leased.
         """
         # `before` and `after` link the events of a stream in the window, but only in an ordered subscription. SETTLING
         # means settled, but not replicated yet. This quick test looks only at the direct predecessor, so `_first`
         # confirms it with `_follows`, which also finds an unsettled event behind settled ones.
         before = item.before
-        return before is None or before.state == SETTLING or self._is_leased_in_this_call(before)
+        return before is None or before.state in (SETTLING, LEASED)
 
     def _follows(self, item: Item) -> bool:
-        """Whether every earlier event in the stream of `item` is settled, or leased in the batch being built."""
+        """Whether every earlier event in the stream of `item` is settled, or is known to be with this consumer."""
         before = item.unsettled_before()
-        return before is None or self._is_leased_in_this_call(before)
-
-    def _is_leased_in_this_call(self, item: Item) -> bool:
-        return item.state == LEASED and item.call == self._call
+        return before is None or (before.state == LEASED and before.grant.series is self._series)

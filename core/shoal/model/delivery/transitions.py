@@ -196,10 +196,16 @@ class Transitions:
             self.ready_queues.drop(item, ready=state == READY)
             self._changes.settle(item, READY, 0)
 
+    def discard(self, item: Item) -> None:
+        """Settle an event without its consumer, which drops the stream's later events if it fails on this one."""
+        self.settle(item)
+        self._release_later_events(item)
+
     def count_failure(self, item: Item) -> bool:
         """Count the failure in `item.pending_failure`. If no retries are left, park the event and return True."""
         reason, item.pending_failure = item.pending_failure, ""
         item.failures += 1
+        self._window.failed_ms.setdefault(item.position, self.now_ms)
         if item.counted_failures > self._options.max_retries:
             self.park_stream_from(item, reason)
             return True
@@ -209,6 +215,7 @@ class Transitions:
     def fail(self, item: Item, reason: str, pause_ms: int | None) -> None:
         """Count a nack, and retry the event after `pause_ms`. If that is None or no retries are left, park it."""
         item.failures += 1
+        self._window.failed_ms.setdefault(item.position, self.now_ms)
         item.pending_failure = ""
         item.taken = True  # mark it as delivered, in case a previous leader issued its lease
         # If the parking cannot be stored, the event stays, and an acknowledgement of a range must still leave it out.

@@ -6,7 +6,6 @@ from bisect import insort
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from heapq import heapify, heappop, heappush
-from operator import itemgetter
 from typing import Final
 
 from shoal.model.rows import Row
@@ -26,8 +25,8 @@ PASSED_OVER_MS: Final = 2**53
 SPARE_DEADLINES: Final = 256
 """The deadline heap is rebuilt when it has more than `2 * len(items) + SPARE_DEADLINES` entries."""
 NACK_REASON_CHARS: Final = 300
-REMOVED_ITEMS: Final = 4_096
-"""For how many settled events a window remembers the consumer."""
+HOLDING_FAILURES: Final = 2
+"""After this many failures, an event counts as one that holds up its stream."""
 
 
 class Grant:
@@ -35,17 +34,30 @@ class Grant:
 
     - `number` increases with each new grant.
     - `key` is the same for a pull request and its repeats, or empty.
+    - `series` is the same for the grants that have reached one consumer without a gap: it has received each of them.
     - `current` is the event that the consumer is presumably working on. `ahead` lists the events sent after it.
     - `late` is true if the lease of `current` has expired and the consumer has not responded since.
     - `lapsed` lists the events that the consumer lost when that lease expired. Other consumers may take them.
     """
 
-    __slots__ = ("ahead", "consumer", "current", "key", "lapsed", "last_seen_ms", "late", "number", "pushed")
+    __slots__ = (
+        "ahead",
+        "consumer",
+        "current",
+        "key",
+        "lapsed",
+        "last_seen_ms",
+        "late",
+        "number",
+        "pushed",
+        "series",
+    )
 
     def __init__(self, consumer: str, number: int = 0, *, pushed: bool = False) -> None:
         self.consumer = consumer
         self.number = number
         self.pushed = pushed
+        self.series = object()
         self.key = ""
         self.current: Item | None = None
         self.ahead: deque[Item] = deque()
@@ -74,10 +86,11 @@ class Item:
       requested replay.
     - `pending_failure` is the reason for a failure that will be counted only if the event is redelivered.
     - `attempt` is the number of the latest delivery. All attempts from number `since` on went to the same consumer.
-    - `grant` and `call` identify the consumer's request and the batch in which the event was last leased.
+    - `grant` identifies the consumer's request for which the event was last leased.
     - `before` and `after` are the event's neighbours in its stream, in an ordered subscription.
     - `reached`: the consumer has worked its way up to this event. `nacked`: the consumer has nacked it.
-    - `held`: it waits behind a nacked event of its stream. `former` is the consumer that had it before the last one.
+    - `held`: it waits behind a nacked event of its stream.
+    - `former` is the consumer that had the event before the last one, unless it was nacked or held there.
     - `taken`: the event was leased from this window. `sent`: it was sent at least once.
     - `queued`: the event is in the redelivery queue.
     - `replay`: the event is parked and is being redelivered. It does not hold back the checkpoint.
@@ -91,7 +104,6 @@ class Item:
         "after",
         "attempt",
         "before",
-        "call",
         "due_ms",
         "failures",
         "forgiven",
@@ -141,7 +153,6 @@ class Item:
         self.maybe_poison = self.is_removed = False
         self.report_loss: Callable[[], None] | None = None
         self.queued = False
-        self.call = 0
         self.before: Item | None = None
         self.after: Item | None = None
 
@@ -174,13 +185,15 @@ class Item:
         self.taken = True
         self.attempt += 1
         if self.consumer != consumer:
-            self.since, self.former = self.attempt, self.consumer
+            self.since = self.attempt
+            self.former = "" if self.nacked or self.held else self.consumer
 
     def needs_isolation(self, max_retries: int) -> bool:
         """Whether the event must be delivered alone, so that a crash of the node counts against no other event."""
         # A *poison event* crashes the node whenever it is delivered. Delivering alone is slow, so a suspect may share
         # its first attempt with others, unless there are no retries and one failure would already park them all.
-        return self.maybe_poison and (self.failures > 0 or not max_retries)
+        # One with a `reason` has reached a consumer from this node. Its retries must not keep stopping other streams.
+        return self.maybe_poison and not self.reason and (self.failures > 0 or not max_retries)
 
     def mark_nacked(self, reason: str) -> None:
         """Note that a consumer has rejected the event."""
@@ -221,8 +234,8 @@ class Window:
         """A heap of (`due_ms`, position). A deadline that no longer applies stays, and `_due_item` skips it."""
         self._last: dict[str, Item] = {}
         """The end of each stream's linked list of items, in an ordered subscription."""
-        self._removed: deque[tuple[int, str, str]] = deque(maxlen=REMOVED_ITEMS)
-        """The position, `consumer` and `former` of the delivered items that have left since the window was empty."""
+        self.failed_ms: dict[int, int] = {}
+        """When each item that has failed in this window did so first, by position."""
         # A slow event would hold the checkpoint back, so it is eventually recorded as a parked event that is being
         # replayed. The checkpoint can then pass it, although its consumer may still be working on it.
         self.overtaken: dict[int, Item] = {}
@@ -290,31 +303,19 @@ class Window:
             if not self._missing(each):
                 yield self._items[each]
 
-    def in_acked_range(self, position: int, *, is_shared: bool) -> list[Item]:
-        """Return the items that an acknowledgement of the range up to `position` settles.
-
-        Such a call names no consumer, so it counts as coming from the one that got the last event of the range.
-        """
-        # If consumers share the work, that event is sought among the settled ones too. Otherwise a repeated call would
-        # settle another consumer's events. Where only one consumer is active at a time, settled events are ignored,
-        # because the next consumer may acknowledge up to a position that its predecessor has settled.
-        delivered = [
-            (each.position, each.consumer, each.former) for each in self._items.values() if each.taken
-        ]
-        # Of equal positions, `max` takes the first, so the latest delivery must come first.
-        delivered += reversed(self._removed) if is_shared else ()
-        within = (each for each in delivered if each[0] <= position)
-        _, consumer, former = max(within, key=itemgetter(0), default=(0, "", ""))
+    def in_acked_range(self, position: int) -> list[Item]:
+        """Return the delivered items up to `position` that wait neither for a requested retry nor behind one."""
         items = [each for each in self.overtaken.values() if each.position <= position]
         items += self.through(position)
-        # `former` had the range's last event before `consumer` got it. If `former` still holds leases in the range,
-        # either of them may be calling. Nothing is settled then, because a repeated delivery is better than a lost one.
-        if any(each.state == LEASED and each.consumer == former for each in items):
-            return []
         return [
-            each
-            for each in items
-            if each.taken and each.consumer == consumer and not (each.nacked or each.held)
+            each for each in items if each.taken and not (each.state == SETTLING or each.nacked or each.held)
+        ]
+
+    def failing(self) -> list[Item]:
+        """Return the unsettled items that have failed in this window, and `HOLDING_FAILURES` times in all."""
+        items = (self._items[position] for position in self.failed_ms)
+        return [
+            each for each in items if each.state != SETTLING and each.counted_failures >= HOLDING_FAILURES
         ]
 
     # -- adding and removing ---------------------------------------------------------------------
@@ -368,10 +369,7 @@ class Window:
         if item.replay:
             del self.replays[item.position]
             self.overtaken.pop(item.position, None)
-        if not self._items:
-            self._removed.clear()
-        elif item.taken:
-            self._removed.append((item.position, item.consumer, item.former))
+        self.failed_ms.pop(item.position, None)
         before, after = item.before, item.after
         if before is not None:
             before.after = after

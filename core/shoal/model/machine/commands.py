@@ -23,6 +23,7 @@ from shoal.types import (
     ArchivingPolicy,
     Beginning,
     Condition,
+    PausingOptions,
     RetentionPolicy,
     SubscriptionOptions,
     SubscriptionType,
@@ -272,6 +273,30 @@ class ChangeSelector(ChangeSubscription, frozen=True, tag=29):
     level: ClassVar[int] = 5
 
     selector: bytes = b"null"
+
+
+class CreatePausingSubscription(CreateSubscription, frozen=True, tag=36):
+    """A `CreateSubscription` that names `stall_after_ms`."""
+
+    level: ClassVar[int] = 10
+
+    options: PausingOptions
+
+
+class ChangePausingSubscription(ChangeSubscription, frozen=True, tag=37):
+    """A `ChangeSubscription` that names `stall_after_ms`."""
+
+    level: ClassVar[int] = 10
+
+    options: PausingOptions
+
+
+class ChangePausingSelector(ChangeSelector, frozen=True, tag=38):
+    """A `ChangeSelector` that names `stall_after_ms`."""
+
+    level: ClassVar[int] = 10
+
+    options: PausingOptions
 
 
 class DeleteSubscription(_Command, frozen=True, tag=9):
@@ -525,6 +550,9 @@ Command = (
     | RecreateSubscription
     | ChangeSubscription
     | ChangeSelector
+    | CreatePausingSubscription
+    | ChangePausingSubscription
+    | ChangePausingSelector
     | DeleteSubscription
     | Settle
     | ReplayParked

@@ -25,6 +25,7 @@ from shoal.model.machine.commands import (
     Settle,
     SubscriptionCommand,
 )
+from shoal.model.machine.subscription_options import in_effect, with_options
 from shoal.model.reads.query import check_reached
 from shoal.model.reads.selection import Selection
 from shoal.types import Beginning, Subscription, SubscriptionOptions, SubscriptionType
@@ -93,7 +94,7 @@ class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
             self.name,
             *_public_selector(self.definition),
             self.definition.start_from,
-            self.options,
+            in_effect(self.options),
             self.checkpoint,
             self.created_us,
         )
@@ -314,7 +315,7 @@ def _remedy(store: str, name: str, requested: Definition, differs: list[str]) ->
 
 def _change(known: SubscriptionState, command: ChangeSubscription) -> Outcome:
     given = {name: getattr(command.options, name) for name in command.given}
-    changed = msgspec.structs.replace(known, options=msgspec.structs.replace(known.options, **given))
+    changed = msgspec.structs.replace(known, options=with_options(known.options, given))
     if isinstance(command, ChangeSelector):
         definition = msgspec.structs.replace(known.definition, selector=command.selector)
         changed = msgspec.structs.replace(changed, definition=definition)

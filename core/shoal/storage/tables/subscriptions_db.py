@@ -15,6 +15,7 @@ import msgspec
 
 from shoal.errors import DatabaseCorrupt
 from shoal.model.machine.commands import Definition, Parked
+from shoal.model.machine.subscription_options import PAUSE
 from shoal.model.machine.subscriptions import (
     SubscriptionChange,
     SubscriptionDeleted,
@@ -22,7 +23,7 @@ from shoal.model.machine.subscriptions import (
 )
 from shoal.storage.tables.database import Database
 from shoal.storage.tables.hash_chain import row_digest
-from shoal.types import MAX_VERSION, SubscriptionOptions
+from shoal.types import MAX_VERSION, PausingOptions, SubscriptionOptions
 
 # The column `life` holds `SubscriptionState.generation`.
 SUBSCRIPTION_COLUMNS = (
@@ -40,7 +41,6 @@ _PARK = (
 _AT = "subscription = ? AND position IN (SELECT value FROM json_each(?))"
 _encode_json = msgspec.json.encode
 _encode = msgspec.msgpack.encode
-_decode_options = msgspec.json.Decoder(SubscriptionOptions).decode
 _decode_settled = msgspec.msgpack.Decoder(tuple[int, ...]).decode
 _decode_attempts = msgspec.msgpack.Decoder(tuple[tuple[int, int], ...]).decode
 
@@ -198,7 +198,7 @@ def state_of(row: Sequence[Any]) -> SubscriptionState:
         name,
         generation,
         Definition(kind, selector.encode(), start_from),
-        _decode_options(options),
+        msgspec.json.decode(options, type=PausingOptions if PAUSE in options else SubscriptionOptions),
         checkpoint,
         created_us,
         advanced_us,

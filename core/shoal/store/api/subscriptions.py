@@ -76,7 +76,7 @@ class Consumer(Protocol):
     ) -> None:
         """Call `handler` for each event, with `pool_size` workers, of which only one handles a stream at a time.
 
-        A retried event comes after later ones of its stream, unless the subscription has `ordered=True`.
+        In an ordered subscription, which is the default, the later events of a stream wait for one that is retried.
 
         An event is acknowledged when the handler returns. If the handler raises an exception, the event is retried,
         with the exception as the reason. The lease is extended while the handler runs, but for at most `max_work_ms`,
@@ -193,11 +193,11 @@ class Subscriptions(Protocol):
         """
 
     async def ack_through(self, name: str, position: int) -> int:
-        """Acknowledge the events up to `position` of the consumer that got the last of them. Returns the checkpoint.
+        """Acknowledge the delivered events up to `position`, and return the checkpoint.
 
         Events that wait for a requested retry, or behind one, are left out. So are replayed events, which need their
-        leases. With several consumers, this can lose events that another one has not processed, so use leases there.
-        Raises InvalidRequest if the position is beyond the delivered events.
+        leases. Raises InvalidRequest if the position is beyond the delivered events, and where the call could settle
+        another consumer's events, as with any strategy but `single`.
         """
 
     async def ack_events(self, name: str, events: Sequence[tuple[str, int]]) -> int:
@@ -264,4 +264,8 @@ class Subscriptions(Protocol):
         """
 
     async def skip_parked(self, name: str, *, position: int | None = None) -> int:
-        """Discard all parked events, or the one at `position`, except those being replayed. Returns how many."""
+        """Discard all parked events, or the one at `position`, except those being replayed. Returns how many.
+
+        In a subscription that retries without end, this also discards the events that hold up their streams: all that
+        have failed at least twice, or the one at `position` if it has failed.
+        """

@@ -58,6 +58,7 @@ WAIT_MS = 10_000
 """How long one pull waits for its first event. If none arrives, the consumer pulls again."""
 FIRST_BATCH = 32
 LARGEST_BATCH = 1_000
+REMEMBERED_NACKS = 1_000
 
 OnAttempt = Callable[[ShoalError | None], Awaitable[None]]
 """A callback that is awaited after a request succeeds or fails with a retryable error.
@@ -167,6 +168,9 @@ class PullingConsumer(Consumer):
         self._buffer: deque[Delivered] = deque()
         self._revoked: set[str] = set()
         """Leases that a nack has ended. Only the iterating caller changes the buffer, since it may be a thread."""
+        self._nacked: dict[str, int] = {}
+        """The position of the latest nack in each stream of an ordered subscription."""
+        self._fetches = 0
         self._current: Delivered | None = None
         self._last_lease = ""
         """The lease of the batch's last event, whose ack is sent at once."""
@@ -307,6 +311,15 @@ class PullingConsumer(Consumer):
 
     async def _fill(self, most: int = LARGEST_BATCH) -> None:
         """Wait until the buffer contains events whose leases this consumer still holds, or until `stop`."""
+        await self._drop_lost()
+        while not self._buffer and not self.is_stopped:
+            await self._send_acks()
+            self._lost.trim()
+            await self._fetch(most)
+            if self._checked != self._doubts:
+                await self._drop_lost()
+
+    async def _drop_lost(self) -> None:
         if self._buffer and self.is_overdue:
             leases = [event.lease for event in self._buffer if event.lease not in self._revoked]
             try:
@@ -321,10 +334,6 @@ class PullingConsumer(Consumer):
             self._revoked |= lost
         self._buffer = deque(event for event in self._buffer if event.lease not in self._revoked)
         self._revoked.clear()
-        while not self._buffer and not self.is_stopped:
-            await self._send_acks()
-            self._lost.trim()
-            await self._fetch(most)
 
     async def _fetch(self, most: int, busy_streams: Sequence[str] = ()) -> None:
         """Pull events into the buffer.
@@ -349,6 +358,7 @@ class PullingConsumer(Consumer):
             raise RuntimeError(_LEFT)
         events, fetched_ms = done.result()
         if events:
+            self._fetches += 1
             self._buffer.extend(events)
             self._last_lease = events[-1].lease
             # `fetched` restarts the clock of the leases, which must not hide that the workers' older ones are overdue.
@@ -436,9 +446,11 @@ class PullingConsumer(Consumer):
         self._current = None
         due = self._acks.add(event)
         # Send the ack of a redelivered event at once. Otherwise a consumer that keeps crashing could lose the ack every
-        # time. Also send it at once while a pull is waiting for new events, because the batch of acks may not fill for
+        # time. An event that came again only because of this consumer's nack of an earlier one shows no crash.
+        is_repeat = event.attempt > 1 and event.position <= self._nacked.get(event.stream_id, event.position)
+        # Also send it at once while a pull is waiting for new events, because the batch of acks may not fill for
         # a long time.
-        return not (due or event.attempt > 1 or event.lease == self._last_lease or self._pulling is not None)
+        return not (due or is_repeat or event.lease == self._last_lease or self._pulling is not None)
 
     async def nack(
         self, event: Delivered, action: NackAction = "retry", delay_ms: int | None = None, reason: str = ""
@@ -448,7 +460,9 @@ class PullingConsumer(Consumer):
         await self._acks.send_waiting()
         # In an ordered subscription, a nack invalidates the buffered later events of the same stream. Note their leases
         # before sending the nack. Afterwards, the buffer may also hold valid redeliveries of those events.
-        held = self._held_back_by(event) if self._options.ordered and action != "skip" else set()
+        holds_back = self._options.ordered and action != "skip"
+        held = self._held_back_by(event) if holds_back else set()
+        fetches = self._fetches
         try:
             await self._settling(
                 partial(self._subscriptions.nack, self.name, [event.lease], action, delay_ms, reason)
@@ -457,6 +471,13 @@ class PullingConsumer(Consumer):
             self._refusals += 1
             self._lost.refused([event])
         self._lost.settled([event.lease])
+        if holds_back:
+            if len(self._nacked) >= REMEMBERED_NACKS:
+                self._nacked.clear()
+            self._nacked[event.stream_id] = event.position
+            # A pull that overlaps the nack may bring later events of the stream, whose leases have just ended.
+            if self._pulling is not None or fetches != self._fetches:
+                self._refusals += 1
         if held:
             self._revoked |= held
             kept = [each.lease for each in self._buffer.copy() if each.lease not in self._revoked]
@@ -575,6 +596,9 @@ class PullingConsumer(Consumer):
         else:
             await self._fill(most)
         events, self._buffer = self._buffer, deque()
+        # Several workers finish in any order, and the next call sends their acks. Whole batches cost the node less.
+        if self._sizer.least > 1:
+            self._last_lease = ""
         return events
 
 

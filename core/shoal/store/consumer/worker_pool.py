@@ -35,6 +35,7 @@ from shoal import telemetry
 from shoal.base.futures import cancel_and_wait
 from shoal.base.text import escape_controls
 from shoal.errors import ShoalError
+from shoal.model.machine.subscription_options import retries_without_end
 from shoal.types import Delivered, SubscriptionOptions
 
 REASON_BYTES = 1_000
@@ -359,13 +360,11 @@ class Pool:
             if isinstance(error, asyncio.CancelledError) and self._is_ending:
                 raise
             _log.exception(
-                "subscription %r: the handler failed at %s@%d, which is retried up to %d times and then parked",
-                *(
-                    self._settler.name,
-                    escape_controls(event.stream_id),
-                    event.version,
-                    self._options.max_retries,
-                ),
+                "subscription %r: the handler failed at %s@%d, which is retried %s",
+                *(self._settler.name, escape_controls(event.stream_id), event.version),
+                "until it succeeds or is skipped"
+                if retries_without_end(self._options)
+                else f"up to {self._options.max_retries} times and then parked",
             )
             failure = error
         except BaseException as error:

@@ -1,8 +1,8 @@
 """Tells whether a subscription has a connected consumer, and since when it has made no progress."""
 
-# A subscription is *stalled* if a consumer is connected but gets nothing done, although there is work. `is_silent`
-# tests the first half. For the second half, the caller checks that `nothing_due_ms` is at least `STALLED_MS` ago, so
-# that a consumer is not blamed for a time in which it had nothing to do.
+# A subscription is *stalled* if nothing gets done, although there is work. `progress_ms` tells the first half. For the
+# second half, the caller checks that `nothing_due_ms` is long ago, so that a consumer is not blamed for a time in which
+# it had nothing to do. Below feature level 10, a stall also needs a connected consumer, which `is_silent` tests.
 #
 # The leader *loads* a subscription's next events into `delivery.window`. A loaded event is *due* if it is in flight, or
 # waits neither for a retry delay nor for an earlier event.
@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from math import inf
 from typing import Final
 
 from shoal.model.delivery.delivery import Delivery
@@ -28,15 +29,17 @@ class Activity:
         self._keep_alives = keep_alives
         self.called_ms = now_ms
         """When a call last began, or a pull or push ended."""
-        self.progress_ms = now_ms
-        """When a consumer last settled or extended something, or connected after an absence."""
+        self.progress_ms = -inf
+        """When a consumer last settled or extended something."""
+        self.arrived_ms = now_ms
+        """When a consumer last connected after an absence."""
         self.nothing_due_ms = now_ms
         """The last time at which no loaded event was due."""
 
     def begin_call(self, delivery: Delivery, now_ms: int) -> None:
         """Note a call. Do this before its consumer is registered, which would hide that it was absent."""
-        if now_ms - self.called_ms > RECONNECT_MS and not self._is_connected(delivery, now_ms):
-            self.progress_ms = now_ms
+        if now_ms - self.called_ms > RECONNECT_MS and not self.is_connected(delivery, now_ms):
+            self.arrived_ms = now_ms
         self.called_ms = now_ms
 
     def sample(self, delivery: Delivery, now_ms: int) -> None:
@@ -50,9 +53,11 @@ class Activity:
 
     def is_silent(self, delivery: Delivery, now_ms: int) -> bool:
         """Whether a consumer is connected, and there has been no progress for `STALLED_MS`."""
-        return now_ms - self.progress_ms >= STALLED_MS and self._is_connected(delivery, now_ms)
+        since_ms = max(self.progress_ms, self.arrived_ms)
+        return now_ms - since_ms >= STALLED_MS and self.is_connected(delivery, now_ms)
 
-    def _is_connected(self, delivery: Delivery, now_ms: int) -> bool:
+    def is_connected(self, delivery: Delivery, now_ms: int) -> bool:
+        """Whether a consumer is there."""
         # A consumer that polls has no open call between its pulls. But being registered is not enough: with a long
         # `consumer_timeout_ms`, a program that has ended without leaving still is. So there must also be events in
         # flight, or a recent call.

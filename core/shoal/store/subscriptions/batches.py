@@ -150,10 +150,13 @@ class Batches:
             wanted = max(count, BLOCKED_ROWS) if parked else count
 
     async def _peek(self, count: int) -> list[Row]:
+        delivery = self._delivery
+        if not delivery.window:  # More rows than can be leased would end the use of ranges.
+            count = min(count, delivery.options.max_in_flight - delivery.in_flight)
         try:
-            return await self.cursor.peek(min(count, self._delivery.capacity()))
+            return await self.cursor.peek(min(count, delivery.capacity()))
         except DatabaseCorrupt:
-            if not self._delivery.waiting:
+            if not delivery.waiting:
                 raise
             self._met_damage = True
             return []

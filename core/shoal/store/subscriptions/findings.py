@@ -1,23 +1,23 @@
-"""What the owner must know about a store's subscriptions: parked events, long retries, stalls and losses."""
-
-# The four reports are independent: `find_parked`, `Retries`, `find_stall` and `RecentLosses`. A subscription is
-# *stalled* if two things have lasted for `STALLED_MS`. It is *silent*: a consumer is connected, but settles and extends
-# nothing. And an event is *due*: it is in flight, or waits neither for a retry's delay nor for an earlier event.
+"""What the owner must know about a store's subscriptions: parked events, long retries and losses."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from math import inf
 
 from shoal.base.findings import Finding, command, label, parked_events
-from shoal.base.text import counted
+from shoal.base.text import counted, escape_controls
 from shoal.errors import ShoalError
+from shoal.model.delivery.delivery import Delivery
 from shoal.model.delivery.losses import Loss
+from shoal.model.delivery.selectors import compile_selector, selects
+from shoal.model.delivery.window import HOLDING_FAILURES
 from shoal.model.encoding.values import exact_value
+from shoal.model.machine.commands import Definition
+from shoal.model.machine.subscription_options import retries_without_end
 from shoal.model.machine.subscriptions import (
     Owner,
     SubscriptionChange,
@@ -26,20 +26,17 @@ from shoal.model.machine.subscriptions import (
     cause_of_delay,
     output_name,
 )
-from shoal.model.rows import CLOCK_US
+from shoal.model.rows import POSITION, STREAM_ID, VERSION
 from shoal.model.time.timestamps import Span
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.retention_holds import LOSSES, LOST
 from shoal.store.reads.stream_reads import read_page_within
-from shoal.store.subscriptions.activity import STALLED_MS
-from shoal.store.subscriptions.dispatcher import Dispatcher
-from shoal.store.subscriptions.lag import PAYLOAD_BYTES, PAYLOAD_ROWS, Lag
+from shoal.store.subscriptions.lag import PAYLOAD_BYTES, PAYLOAD_ROWS
+from shoal.store.subscriptions.source import matching_rows
 
 APPLYING_SECONDS = 0.2
 READING_SECONDS = 1
 """How long a finding waits for the database. It then uses what was read, as a slow node needs its report most."""
-# A check for a stall spends at most this many database searches on finding the next unsettled event.
-STALL_SEARCHES = 4
 HOUR_US = 3_600_000_000
 LOSS_REPORTED_US = 24 * HOUR_US
 RETRYING_MS = 60_000
@@ -95,79 +92,52 @@ class Retries:
             now_ms = self._context.now_ms()
             self._since_ms[state.name] = {at: known.get(at, now_ms) for at, _ in state.attempts}
 
-    def findings(self, may_see: MaySee, settled: Callable[[SubscriptionState], int]) -> Iterator[Finding]:
-        """Report long retries. `settled` gives the position up to which no event is due, even if one has failed."""
-        store = self._context.name
-        before_ms = self._context.now_ms() - RETRYING_MS
-        for name, state in self._context.memory.subscriptions.items():
-            since_ms = self._since_ms.get(name, {})
-            # Each item of `attempts` is a position and its number of failures. One failure proves nothing: an event
-            # that may have crashed a node is recorded as failed before its next delivery, in case it does so again.
-            old = [each for each in state.attempts if each[1] > 1 and since_ms.get(each[0], inf) <= before_ms]
-            done = settled(state) if old else 0
-            old = [each for each in old if each[0] > done]
-            if old and may_see(state.definition.type, state.subscription.selector):
-                position, failures = old[0]
-                what = (
-                    f"{label(store, 'subscription', name)} has been retrying {counted(len(old), 'event')} for more "
-                    f"than a minute; the one at position {position} has failed {failures} times"
-                )
-                show = command(store, "subscription", "show", name)
-                remedy = f"see why in the log of its consumer, and check with {show} that one is running"
-                data = {"count": len(old), "position": position, "cause": cause_of_delay(store, state)}
-                yield Finding("subscription-retrying", "warning", what, remedy, name, data).in_store(store)
-
-
-async def find_stall(context: StoreContext, name: str, dispatcher: Dispatcher, lag: Lag) -> list[Finding]:
-    """Report a subscription whose connected consumers have left due events alone for `STALLED_MS`."""
-    is_silent = partial(dispatcher.activity.is_silent, dispatcher.delivery, context.now_ms())
-    # A consumer may make progress while the events are read.
-    if not (is_silent() and await _has_overdue(context, dispatcher, lag) and is_silent()):
-        return []
-    what = (
-        f"{label(context.name, 'subscription', name)} has made no progress for more than five minutes, although "
-        "events are due and a consumer is connected"
-    )
-    remedy = (
-        "look for a stuck handler or a missing acknowledgement in its consumer, and restart that consumer"
-    )
-    return [Finding("subscription-stalled", "warning", what, remedy, name).in_store(context.name)]
-
-
-async def next_event_is_overdue(
-    context: StoreContext, lag: Lag, is_due: Callable[[], bool] = lambda: True
-) -> bool:
-    """Return whether the next unsettled event is older than `STALLED_MS`. `is_due` is asked once it is found."""
-    with suppress(TimeoutError, ShoalError):
-        async with asyncio.timeout(READING_SECONDS):
-            await lag.count(STALL_SEARCHES, STALL_SEARCHES * PAYLOAD_ROWS)
-            if lag.knows_next and is_due():
-                rows, _ = await context.read_applied(
-                    context.queries.events_at, [lag.settled_through + 1], PAYLOAD_BYTES
-                )
-                before_us = context.clock_state().reading.epoch_us - STALLED_MS * 1_000
-                return bool(rows) and rows[0][CLOCK_US] <= before_us
-    return False
-
-
-async def _has_overdue(context: StoreContext, dispatcher: Dispatcher, lag: Lag) -> bool:
-    """Return whether events have been due for at least `STALLED_MS`."""
-    delivery = dispatcher.delivery
-
-    # A due event may still be only in the database. That is so if the dispatcher has not read as far as the next
-    # unsettled event (`scanned`), and nothing is in flight. Only its age then tells how long it has been due.
-    def is_unread() -> bool:
-        return lag.settled_through >= delivery.scanned and not delivery.in_flight
-
-    if await next_event_is_overdue(context, lag, is_unread):
-        return True
-    # Otherwise, look at the events that the dispatcher has loaded into its `window`. One at or before `settled_through`
-    # has been deleted since, and does not count unless it is the replay of a parked event. `nothing_due_ms` is the last
-    # time at which no event was due.
-    is_due = delivery.in_flight > 0 or any(
-        each.replay or each.position > lag.settled_through for each in delivery.window.due()
-    )
-    return is_due and context.now_ms() - dispatcher.activity.nothing_due_ms >= STALLED_MS
+    async def find(self, state: SubscriptionState, delivery: Delivery | None, done: int) -> list[Finding]:
+        """Report long retries. `done` is the position up to which no event is due, even if one has failed."""
+        context = self._context
+        store = context.name
+        name = state.name
+        before_ms = context.now_ms() - RETRYING_MS
+        since_ms = self._since_ms.get(name, {})
+        # One failure proves nothing: an event that may have crashed a node is recorded as failed before its next
+        # delivery, in case it does so again.
+        old = {
+            position: failures
+            for position, failures in state.attempts
+            if failures >= HOLDING_FAILURES and since_ms.get(position, inf) <= before_ms and position > done
+        }
+        if delivery is not None:
+            # The checkpoint may have passed a failing event, whose failures are then not in `attempts`.
+            window = delivery.window
+            old |= {
+                each.position: each.failures
+                for each in window.failing()
+                if each.replay and not each.is_removed and window.failed_ms[each.position] <= before_ms
+            }
+        if not old:
+            return []
+        position = min(old)
+        data = {"count": len(old), "position": position, "cause": cause_of_delay(store, state)}
+        event = f"the one at position {position}"
+        with suppress(TimeoutError, ShoalError):
+            async with asyncio.timeout(READING_SECONDS):
+                rows, _ = await context.read_applied(context.queries.events_at, [position], PAYLOAD_BYTES)
+            for row in rows:
+                event += f", {escape_controls(row[STREAM_ID])}@{row[VERSION]},"
+                data |= {"stream_id": row[STREAM_ID], "version": row[VERSION]}
+        what = (
+            f"{label(store, 'subscription', name)} has been retrying {counted(len(old), 'event')} for more "
+            f"than a minute; {event} has failed {old[position]} times"
+        )
+        show = command(store, "subscription", "show", name)
+        remedy = f"see why in the log of its consumer, and check with {show} that one is running"
+        if retries_without_end(state.options):
+            data["holds_up_stream"] = True
+            skip = command(store, "subscription", "skip", name, "--position", str(position))
+            remedy += (
+                f". The event holds up its stream until it succeeds, or until you discard it with {skip}"
+            )
+        return [Finding("subscription-retrying", "warning", what, remedy, name, data).in_store(store)]
 
 
 class RecentLosses:

@@ -100,6 +100,9 @@ class ParkedTable:
         """Offer the events that are marked for replay to the `Delivery`, until many events wait for delivery."""
         context = self._context
         delivery = self._delivery
+        # An event may fail for days, so those behind it must not keep the events of other streams out of memory.
+        if delivery.waiting > REPLAY_ROWS and (delivery.replays_after is not None or not delivery.capacity()):
+            delivery.set_aside_held_up()
         while self.has_replays_to_load:
             after, delivery.replays_after = delivery.replays_after, None
             # One of these may be settled during the query, which makes its record outdated.
@@ -109,7 +112,12 @@ class ParkedTable:
             except BaseException:
                 delivery.replays_after = 0
                 raise
-            delivery.offer_parked(each for each in found if each.position not in loaded)
+            held_up = delivery.held_up()
+            delivery.offer_parked(
+                each
+                for each in found
+                if each.position not in loaded and each.position <= held_up.get(each.stream_id, MAX_VERSION)
+            )
             if len(found) == REPLAY_ROWS and delivery.replays_after is None:
                 delivery.replays_after = found[-1].position
 

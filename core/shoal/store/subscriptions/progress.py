@@ -19,6 +19,7 @@ from shoal.base.findings import Finding
 from shoal.errors import DatabaseCorrupt, ShoalError
 from shoal.model.delivery.delivery import Delivery
 from shoal.model.delivery.selectors import selects_stream
+from shoal.model.machine.subscription_options import retries_without_end
 from shoal.model.machine.subscriptions import (
     Owner,
     SubscriptionChange,
@@ -28,10 +29,11 @@ from shoal.model.machine.subscriptions import (
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.retention_holds import before_replays, is_stalled
 from shoal.store.subscriptions.dispatcher import Dispatcher
-from shoal.store.subscriptions.findings import MaySee, RecentLosses, Retries, find_parked, find_stall
+from shoal.store.subscriptions.findings import MaySee, RecentLosses, Retries, find_parked
 from shoal.store.subscriptions.lag import Lag
 from shoal.store.subscriptions.projection_progress import ProjectionProgress
 from shoal.store.subscriptions.requests import require_same, state_of
+from shoal.store.subscriptions.stalls import Stalls
 from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.types import SubscriptionStats
 
@@ -65,7 +67,13 @@ class Progress:
         """The cached counts of unprocessed events. Use `lag_of`, which brings one up to date."""
         self.projections = ProjectionProgress(context, wakeups, self.lag_of)
         self._retries = Retries(context)
+        self._stalls = Stalls(context, dispatchers)
         self._recent_losses = RecentLosses(context)
+
+    def restart(self) -> None:
+        """Give consumers and followers time to reach this node, which has begun to lead."""
+        self._stalls.leading_ms = self._context.now_ms()
+        self.projections.restart()
 
     def removed(self, stream_id: str) -> None:
         """Invalidate the counts that may include the removed events of a stream."""
@@ -80,10 +88,12 @@ class Progress:
         if isinstance(change, SubscriptionDeleted):
             self._counts.pop(change.name, None)
             self._lags.pop(change.name, None)
+            self._stalls.progress_ms.pop(change.name, None)
 
     def keep_counts(self, name: str) -> None:
         """Keep the counters and the position of a dispatcher that is about to be discarded."""
         self._counts[name] = self._delivered(name)
+        self._stalls.keep_progress(name)
         # The cached lag takes over how far the dispatcher has come, which may be beyond the checkpoint.
         self.lag_of(state_of(self._context, name))
 
@@ -162,17 +172,29 @@ class Progress:
 
     async def findings(self, may_see: MaySee) -> list[Finding]:
         """Report the problems of the subscriptions and outputs that pass `may_see`."""
-        found = await find_parked(self._context, may_see) + await self._recent_losses.findings(may_see)
-        stalls = [
+        parked = await find_parked(self._context, may_see)
+        losses = await self._recent_losses.findings(may_see)
+        # An output's connector reports why it does not advance.
+        checks = [
             self.projections.find_stall(state)
             if state.is_projection
-            else find_stall(self._context, name, self._dispatchers[name], self.lag_of(state))
-            for name, state in self._context.memory.subscriptions.items()
-            if (state.is_projection or name in self._dispatchers)
-            and may_see(state.definition.type, state.subscription.selector)
+            else self._delays(state, self.lag_of(state))
+            for state in self._context.memory.subscriptions.values()
+            if state.owner is Owner.CLIENT and may_see(state.definition.type, state.subscription.selector)
         ]
-        found += chain(*await asyncio.gather(*stalls))
-        return [*found, *self._retries.findings(may_see, lambda state: self.lag_of(state).settled_through)]
+        delays = [*chain(*await asyncio.gather(*checks))]
+        # The events behind a failing one may be listed as parked, but need no replay.
+        causes = {each.subject: each.cause for each in delays if each.data.get("holds_up_stream")}
+        return [*delays, *(each.due_to(causes.get(each.subject)) for each in parked), *losses]
+
+    async def _delays(self, state: SubscriptionState, lag: Lag) -> list[Finding]:
+        """Report a subscription that is stalled, or keeps retrying an event."""
+        stalls = await self._stalls.find(state, lag)
+        retries = await self._retries.find(state, self.delivery_of(state.name), lag.settled_through)
+        if stalls and retries and retries_without_end(state.options):
+            # The two are merged into the stall, whose remedy must then say how to get past the event.
+            stalls = [replace(stalls[0], remedy=f"{retries[0].remedy}. Otherwise {stalls[0].remedy}")]
+        return stalls + retries
 
     def metrics(self) -> Iterator[tuple[str, float]]:
         """Yield (name, value) pairs for shoal.observe.metrics. Each name has the form `metric:store:subscription`."""

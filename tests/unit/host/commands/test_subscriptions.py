@@ -233,7 +233,7 @@ def test_subscriptions_are_listed_changed_reset_and_deleted(shoal: Shell) -> Non
     ]
     shown = shoal("subscription", "show", "alarms").stdout
     assert "lag\t1\n" in shown
-    assert "max_retries\t10\n" in shown
+    assert "max_retries\t2147483647\n" in shown
     text = shoal(
         "subscription", "set", "alarms", "max_retries=2", "backoff_ms=[1, 2]", "strategy=by_stream"
     ).stdout

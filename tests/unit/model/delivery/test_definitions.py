@@ -208,6 +208,7 @@ RANGES = [
     ("checkpoint_interval_ms", 10, 3_600_000),
     ("consumer_timeout_ms", 100, DAY_MS),
     ("pool_size", 1, 256),
+    ("stall_after_ms", 300_000, 3_650 * DAY_MS),
     ("retention_hold_max_ms", 1, 3650 * DAY_MS),
 ]
 
@@ -253,7 +254,7 @@ def test_every_option_can_be_set_and_the_others_keep_their_values() -> None:
         ({"ack_durability": None}, "/ack_durability"),
         ({"ordered": 1}, "/ordered"),
         ({"ordered": None}, "/ordered"),
-        ({"max_retries": None}, "/max_retries"),
+        ({"max_retries": "10"}, "/max_retries"),
         ({"backoff_ms": 100}, "/backoff_ms"),
         ({"backoff_ms": "100"}, "/backoff_ms"),
         ({"backoff_ms": [1] * 33}, "/backoff_ms"),

@@ -343,16 +343,6 @@ def test_ack_through_settles_delivered_events_up_to_the_position() -> None:
     assert bench.delivery.unreplicated == 0
 
 
-def test_ack_through_does_not_settle_undelivered_events() -> None:
-    bench = Bench("aab", "one", "two", strategy="by_stream")
-    bench.lease("one", 1)
-    assert bench.lease("two", 1) == [3]
-    bench.ack(1)
-    bench.delivery.ack_through(3)
-    assert bench.settle().checkpoint == 1
-    assert bench.lease("one") == [2]
-
-
 @pytest.mark.parametrize("delay_ms", [0, 500])
 @pytest.mark.parametrize(("ordered", "again"), [(False, [1]), (True, [1, 3])])
 def test_ack_through_leaves_out_a_retry_and_what_it_holds(ordered, again, delay_ms) -> None:
@@ -369,20 +359,34 @@ def test_ack_through_leaves_out_a_retry_and_what_it_holds(ordered, again, delay_
     assert bench.delivery.checkpoint == 4
 
 
-@pytest.mark.parametrize("has_crashed", [False, True])
-@pytest.mark.parametrize("last", [None, "skip", "park"])
-def test_even_a_repeated_ack_through_leaves_out_the_events_of_another_consumer(last, has_crashed) -> None:
-    bench = Bench("abcdefgh", "one", "two", strategy="round_robin")
-    assert (bench.lease("one", 2), bench.lease("two", 2)) == ([1, 2], [3, 4])
-    if has_crashed:
-        bench.delivery.leave("one", 0, lost=True)
-    if last:
-        bench.nack(4, action=last)
-        bench.settle()
-    for _ in range(2):
-        bench.delivery.ack_through(4)
-        bench.settle()
-        assert (bench.replica.state.checkpoint, bench.replica.state.settled) == (0, (3, 4))
+def test_ack_through_does_not_settle_undelivered_events() -> None:
+    bench = Bench("aab")
+    bench.delivery.ready("c", frozenset("a"))
+    assert bench.lease() == [3]
+    bench.delivery.ack_through(3)
+    assert bench.settle().settled == [3]
+
+
+def test_a_late_ack_through_is_refused_if_the_successor_has_an_event_that_the_caller_never_had() -> None:
+    bench = Bench("ab", "one", "two")
+    bench.delivery.ready("one", frozenset("a"))
+    assert bench.lease("one") == [2]
+    bench.delivery.leave("one", 0, lost=False)
+    bench.delivery.ready("two")
+    assert bench.lease("two") == [1, 2]
+    with pytest.raises(InvalidRequest, match="'two' has taken over from 'one'"):
+        bench.delivery.ack_through(2)
+    assert bench.delivery.in_flight == 2
+
+
+def test_ack_through_leaves_out_the_events_that_the_predecessor_still_holds() -> None:
+    bench = Bench("ab", "one", "two", consumer_timeout_ms=100)
+    bench.lease("one", 1)
+    bench.delivery.consumers.end_call("one", 0)
+    bench.later(100)
+    assert bench.lease("two") == [2]
+    bench.delivery.ack_through(2)
+    assert bench.settle().settled == [2]
 
 
 def test_the_next_single_consumer_may_ack_through_a_position_that_its_predecessor_has_settled() -> None:
@@ -394,15 +398,6 @@ def test_the_next_single_consumer_may_ack_through_a_position_that_its_predecesso
     assert bench.lease("two") == [1, 2]
     bench.delivery.ack_through(3)
     assert bench.settle().checkpoint == 3
-
-
-def test_ack_through_does_not_settle_a_retry_that_another_consumer_has_taken() -> None:
-    bench = Bench("abcd", "one", "two", strategy="round_robin")
-    bench.lease("one", 2)
-    bench.nack(2, delay_ms=0)
-    assert bench.lease("two", 1) == [2]
-    bench.delivery.ack_through(2)
-    assert not bench.delivery.is_settled(2)
 
 
 @pytest.mark.parametrize("times_out", [False, True])

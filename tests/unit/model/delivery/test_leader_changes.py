@@ -369,10 +369,7 @@ def test_a_late_nack_of_a_later_event_does_not_block_an_ordered_stream() -> None
     assert bench.lease(count=1) == [1]
     bench.ack(1)
     bench.settle()
-    assert bench.lease() == [2]
-    bench.ack(2)
-    bench.settle()
-    assert bench.lease() == [3]
+    assert bench.lease() == [2, 3]
 
 
 # -- a new generation --------------------------------------------------------------------------------

@@ -64,6 +64,7 @@ class Leader:
     def pull(self) -> list[str]:
         delivery, name = self.delivery, CONSUMERS[self.random.random() < 0.1]
         delivery.consumers.begin_call(name, self.now_ms, pushed=self.random.random() < 0.3)
+        delivery.consumers.continue_series(name, None if self.random.random() < 0.8 else "lost")
         count, tokens = self.random.randint(1, 6), list[str]()
         for _ in range(self.random.randint(1, 2)):
             after = delivery.scanned // 2  # only even positions match
@@ -75,12 +76,11 @@ class Leader:
                 items = delivery.lease(name, count, self.now_ms)
                 delivery.mark_sent(items)
                 batch = [delivery.lease_of(item).token for item in items]
-            # Starting a new batch ends the current one. `ready` then gives the same count for range leases and single
-            # leases.
-            delivery._transitions.ready_queues.begin_call()
             tokens += batch
             if self.random.random() < 0.8:
                 break
+        if tokens:
+            delivery.consumers.remember_pull(name, "", tokens[-1])
         delivery.consumers.end_call(name, self.now_ms)
         self.unacked += tokens
         self.given += tokens
@@ -89,6 +89,8 @@ class Leader:
     def ack_in_order(self) -> None:
         count = self.random.choice([1, 2, 100, 100])
         tokens, self.unacked = self.unacked[:count], self.unacked[count:]
+        if self.random.random() < 0.3:
+            tokens.reverse()
         if self.delivery.ack_range(tokens, self.now_ms):
             self.range_acks += 1
         else:

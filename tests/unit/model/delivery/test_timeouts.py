@@ -330,7 +330,7 @@ def test_a_long_running_event_does_not_stop_the_others() -> None:
         bench.later(20_000)
         bench.delivery.extend(bench.tokens(1), bench.now_ms, HEAD)
     assert bench.replica.state.checkpoint > 10_000
-    bench.delivery.ack_through(1)
+    bench.ack(1)
     bench.settle()
     assert bench.parked() == []
     assert bench.replica.state.checkpoint == 15_001

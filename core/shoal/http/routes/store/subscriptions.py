@@ -35,12 +35,13 @@ from shoal.http.protocol.context import Call
 from shoal.http.protocol.pacing import LARGE_BYTES, LargeResponse
 from shoal.http.protocol.params import NoQuery, ReadQuery, whole
 from shoal.http.protocol.routing import Body, Response, RouteTable
-from shoal.model.capabilities import ACTIVE_CONSUMER, AS_OF, CREATED, PULL_ID
+from shoal.model.capabilities import ACTIVE_CONSUMER, AS_OF, CREATED, DEFAULTS, PULL_ID, RECEIVED
 from shoal.model.response_json import AllStats, Attended, Checkpoint, Processed, Replayed, Skipped
 from shoal.store.api import SubscriptionCheck
 from shoal.store.common.read_memory import charged_to
 from shoal.store.subscriptions.subscriptions import LocalSubscriptions
-from shoal.types import Delivered, ParkedPage, SubscriptionStats
+from shoal.system.aiohttp_private import REQUEST_ID
+from shoal.types import Delivered, ParkedPage, Subscription, SubscriptionStats
 
 _ONE: Final = "/subscriptions/{name}"
 _SETTLED: Final = Response(
@@ -101,9 +102,11 @@ async def create(call: Call, query: NoQuery) -> web.StreamResponse:
     """Create a subscription. Also succeeds if it exists with the same definition."""
     sent = await call.decoded(bodies.SentSubscription)
     _check_own(call.access, sent.type, sent.selector)
+    # Only shoal's own client sends `REQUEST_ID`. A program keeps the defaults of the client that it was written for.
+    is_former_client = REQUEST_ID in call.request.headers and DEFAULTS not in call.request.headers
     try:
         made, new = await call.store.subscriptions.create_or_find(
-            call.subscription, sent.fields, _number(call, AS_OF)
+            call.subscription, sent.fields, _number(call, AS_OF), keeps_order=not is_former_client
         )
     except AlreadyExists as error:
         if call.access.patterns and call.subscription not in await own_names(call):
@@ -169,7 +172,7 @@ def _number(call: Call, header: str) -> int | None:
     Response("The delivered events, possibly none", bodies.DeliveredEvents),
     Body(bodies.SentPull, max_bytes=FREE_BYTES),
     problems=(NotFound, AlreadyExists),
-    headers=(PULL_ID, ACTIVE_CONSUMER),
+    headers=(PULL_ID, ACTIVE_CONSUMER, RECEIVED),
     by_leader=True,
     interruptible=True,
 )
@@ -191,7 +194,14 @@ async def _lease(call: Call, sent: bodies.SentPull) -> list[Delivered]:
     async def pulled() -> list[Delivered]:
         with charged_to(call.reads):
             events = await (await _own(call)).pull(
-                call.subscription, count, sent.wait_ms, sent.consumer, key, former=_former(call), **busy
+                call.subscription,
+                count,
+                sent.wait_ms,
+                sent.consumer,
+                key,
+                former=_former(call),
+                received=call.header(RECEIVED) or "",
+                **busy,
             )
         await _check_streams(call, events)
         # Keep the read's part of the memory budget for the response: once for the events, and once for their encoded
@@ -415,12 +425,12 @@ async def replay(call: Call, query: bodies.Replay) -> web.StreamResponse:
     "POST",
     f"{_ONE}/parked/skip",
     "append",
-    "Skip parked events",
+    "Skip parked events, and those that hold up their streams",
     Response("The number of skipped events", Skipped),
     by_leader=True,
 )
 async def skip(call: Call, query: bodies.Skip) -> web.StreamResponse:
-    """Skip parked events without delivering them. Events that are being replayed are not affected."""
+    """Discard parked events, and those that are retried without end. Other replayed events are not affected."""
     if await call.body():
         raise InvalidRequest(
             "a skip request must not have a body; to skip one event, pass ?position=", pointer=""
