@@ -13,6 +13,8 @@ import signal
 import socket
 import sys
 from collections.abc import Coroutine, Sequence
+from contextlib import aclosing
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any
 
@@ -33,6 +35,7 @@ from shoal_device.summaries import Summaries, minutes_stream
 
 if TYPE_CHECKING:
     from shoal.client.remote import RemoteStore
+    from shoal.store.api import Streams
 
 DEFAULT_URL = "http://127.0.0.1:4589"
 
@@ -113,10 +116,40 @@ async def record(
         random=Random(),  # noqa: S311 - for jitter, not for secrets
         report=report,
     )
-    async with _connect(urls, store_name) as store:
-        monitor = Monitor(store.streams, settings, dependencies)
-        summaries = Summaries(store, settings.stream_id, sleep=asyncio.sleep, report=report)
-        await run_with(run_with(monitor.run(), summaries.run()), _stop_when(stop, monitor))
+    async with aclosing(_Connection(urls, store_name, settings.stream_id)) as connection:
+        monitor = Monitor(connection.store.streams, settings, dependencies, connection.renew)
+        await run_with(run_with(monitor.run(), connection.summarise()), _stop_when(stop, monitor))
+
+
+class _Connection:
+    """The agent's client, which is replaced if the node has another store. The monitor keeps its readings meanwhile."""
+
+    def __init__(self, urls: str, store_name: str, stream_id: str) -> None:
+        self._connect = partial(_connect, urls, store_name)
+        self._stream_id = stream_id
+        self._renewed = asyncio.Event()
+        self.store = self._connect()
+
+    async def renew(self) -> Streams:
+        """Connect again, and return the streams of the store that the node has now."""
+        former, self.store = self.store, self._connect()
+        self._renewed.set()
+        await former.close()
+        return self.store.streams
+
+    async def summarise(self) -> None:
+        """Summarise the readings until cancelled. The summaries, and the retention policy, begin anew in each store."""
+        while True:
+            self._renewed.clear()
+            summaries = Summaries(self.store, self._stream_id, sleep=asyncio.sleep, report=report)
+            await run_with(self._until_renewed(), summaries.run())
+
+    async def _until_renewed(self) -> None:
+        await self._renewed.wait()
+
+    async def aclose(self) -> None:
+        """Close the present client."""
+        await self.store.close()
 
 
 async def _set_retention(arguments: argparse.Namespace) -> bool:

@@ -22,6 +22,7 @@ from shoal.errors import (
     Forbidden,
     InvalidRequest,
     NotFound,
+    OtherHistory,
     ShoalError,
     StreamTombstoned,
     Unauthorized,
@@ -123,10 +124,17 @@ class Outbox:
 
 
 class Monitor:
-    """Takes readings and appends them until `stop` is called."""
+    """Takes readings and appends them until `stop` is called. If the node has another store, `reconnect` is called."""
 
-    def __init__(self, sink: Sink, settings: Settings, dependencies: Dependencies) -> None:
+    def __init__(
+        self,
+        sink: Sink,
+        settings: Settings,
+        dependencies: Dependencies,
+        reconnect: Callable[[], Awaitable[Sink]] | None = None,
+    ) -> None:
         self._sink = sink
+        self._reconnect = reconnect
         self._settings = settings
         self._dependencies = dependencies
         self._outbox = Outbox(settings.capacity, settings.batch_events)
@@ -218,6 +226,11 @@ class Monitor:
             raise
         except EventDeleted:  # an earlier attempt stored the batch, which has since been deleted
             self._succeeded()
+        except OtherHistory as error:
+            self._dependencies.report(f"connecting again, because the store has changed: {error}")
+            await self._wait_after(error)
+            if self._reconnect is not None:
+                self._sink = await self._reconnect()
         except ShoalError as error:
             await self._wait_after(error)
         else:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from shoal.types import JSON
 
 HISTORY = "Shoal-History"
+STORE = "Shoal-Store"
 
 
 class HttpRequest(NamedTuple):

@@ -7,19 +7,19 @@ An address may lead to a node of another cluster. So each address is asked for `
   not fit the *chosen* cluster, which is the one in use, and a node whose release is too old.
 - `_refresh` runs in the background, and puts the chosen cluster's members into the pool of nodes.
 
-When an identity does not fit, `_choose` first asks the other addresses, and chooses again. It prefers the *known*
-cluster, which is the first choice that accepted the token, and then the cluster at most addresses.
+When an identity does not fit, `_choose` first asks the other addresses, and chooses again among those that may have the
+client's store. It prefers the *known* cluster, in which the client has last used that store, and then the cluster at
+most addresses. If every address that responds has another store, the call raises OtherHistory.
 """
 
 # For example, a client has the addresses of three boards, and one board gets a new card and starts a cluster of its
-# own. Appends to that board would land in the wrong store, so `admit` refuses it. The chosen and the known cluster are
-# normally the same. They differ while no responding address has the known one, and the client returns to that one as
-# soon as it finds it again.
+# own. Appends to that board would land in the wrong store, so `admit` refuses it. A restore also begins a new cluster,
+# but that one has the client's store, and so becomes the known one once no address has the former.
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from copy import copy
 from typing import cast
 from urllib.parse import urlsplit
@@ -28,7 +28,17 @@ from shoal.base.address import is_loopback
 from shoal.base.futures import cancel_and_wait
 from shoal.client import wire
 from shoal.client.node_selection import Endpoint, Identity, Member, NodePool, NodeView, choose_cluster
-from shoal.errors import NotFound, OutdatedNode, ShoalError, ShuttingDown, Timeout, Unauthorized, Unreachable
+from shoal.client.own_store import OwnStore
+from shoal.errors import (
+    NotFound,
+    OtherHistory,
+    OutdatedNode,
+    ShoalError,
+    ShuttingDown,
+    Timeout,
+    Unauthorized,
+    Unreachable,
+)
 
 REFRESH_MS = 30_000
 """The interval between two requests for the member list."""
@@ -36,6 +46,8 @@ MIN_REFRESH_MS = 1_000
 """The minimum time between two requests for the member list, even when node failures trigger early requests."""
 SURVEY_S = 2.0
 """How long the choice of a cluster waits for silent addresses, if the others leave it open."""
+ASK_AGAIN_S = 0.2
+"""The pause before the silent addresses are asked again, while all others have another store."""
 
 
 def identity_in(answer: NodeView | ShoalError) -> Identity | None:
@@ -60,8 +72,12 @@ class MemberDiscovery:
         *,
         tls: bool,
         adds_members: bool = True,
+        store: OwnStore | None = None,
+        retry_ms: int = 0,
     ) -> None:
         self._nodes = nodes
+        self._store = store or OwnStore()
+        self._retry_ms = retry_ms
         self._fetch = fetch
         self._now_ms = now_ms
         self._tls = tls
@@ -75,11 +91,16 @@ class MemberDiscovery:
         self._chosen: Identity | None = None
         """The cluster that is in use now, or None before the first choice."""
         self.known_id: str | None = None
-        """The first cluster that was chosen. Another one is used only while no address has this one."""
+        """The cluster that was first chosen, or the one to which the client has since followed its store."""
 
     def objection(self, node: Endpoint) -> str:
         """Return why `node` must not be used, as far as that is known."""
-        return node.identity.objection(self._chosen) if node.identity and self._chosen else ""
+        if node.identity is None or self._chosen is None:
+            return ""
+        return "has another store" if self._has_other_store(node) else node.identity.objection(self._chosen)
+
+    def _has_other_store(self, node: Endpoint) -> bool:
+        return self._store.is_at(node.view) is False
 
     def is_admitted(self, node: Endpoint) -> bool:
         """Whether `node` is known to be of the chosen cluster, and to accept the token."""
@@ -89,66 +110,122 @@ class MemberDiscovery:
     async def admit(self, node: Endpoint, timeout_ms: int, *, again: bool = False) -> None:
         """Raise Unavailable if `node` is of another cluster or refuses the token, and another address is better.
 
-        Raises OutdatedNode if its release is too old.
+        Raises OutdatedNode if its release is too old, and OtherHistory if no address has the client's store.
         """
-        # With `again`, a remembered identity is not trusted, because another node may have taken the address.
-        if (identity := node.identity) is None or (again and len(self._nodes) > 1):
-            await self._wait([asking := self._ask(node)], timeout_ms / 1000)
-            if not asking.done():
-                raise Timeout(f"{node.url} did not respond within {timeout_ms} ms", url=node.url)
-            if (identity := identity_in(asking.result())) is None:
-                error = cast("ShoalError", asking.result())
-                raise copy(error) from error.__cause__  # each call sets the outcome of its own error
+        # With `again`, a remembered identity is not trusted, because another node may have taken the address. An only
+        # node is asked again just if it lacked the store.
+        is_doubted = again and (len(self._nodes) > 1 or (node.view is not None and node.view.history == ""))
+        if (identity := node.identity) is None or is_doubted:
+            identity = await self._identity(node, timeout_ms)
         if len(self._nodes) > 1:
             await self._require_chosen(node, identity, timeout_ms)
-        if node.view is not None:
+        elif self._has_other_store(node):
+            raise self._refusal(node)
+        if (view := node.view) is not None:
             try:
-                node.view.require_release(node.url)
+                view.require_release(node.url)
             except OutdatedNode:
                 node.identity = None  # the next call asks again, and so notices an upgrade at once
                 raise
+            if not self._store.history:
+                self._store.follow(view, view.history or "")
+
+    async def admit_afresh(self, node: Endpoint, timeout_ms: int) -> None:
+        """Like `admit`, but trust nothing that `node` has said before."""
+        node.identity = None
+        await self.admit(node, timeout_ms)
+
+    async def follow(self, node: Endpoint, error: OtherHistory, timeout_ms: int) -> None:
+        """Continue in the history that `node` has named in `error`. Raises as `admit` does, if that must not be."""
+        await self.admit_afresh(node, timeout_ms)
+        view = node.view or NodeView([])  # A proxy may pass on only the routes of stores.
+        if view.history not in {None, error.actual_history}:
+            raise Unreachable(f"the store at {node.url} is changing its history", url=node.url)
+        # Without a lineage, only the refusal can show that another cluster was restored from the client's store.
+        if not (self._store.is_at(node.view) or error.shared_through is not None):
+            raise self._store.refusal(node.url, error.actual_history)
+        self._store.follow(view, error.actual_history)
+        self._chosen = node.identity
+        self.known_id = view.cluster_id or None
+
+    def _refusal(self, node: Endpoint) -> OtherHistory:
+        node.identity = None  # the next call asks again, and so notices at once when the store is back
+        return self._store.refusal(node.url, (node.view and node.view.history) or "")
+
+    async def _identity(self, node: Endpoint, timeout_ms: int) -> Identity:
+        await self._wait([asking := self._ask(node)], timeout_ms / 1000)
+        if not asking.done():
+            raise Timeout(f"{node.url} did not respond within {timeout_ms} ms", url=node.url)
+        if (identity := identity_in(asking.result())) is None:
+            error = cast("ShoalError", asking.result())
+            raise copy(error) from error.__cause__  # each call sets the outcome of its own error
+        return identity
 
     async def _require_chosen(self, node: Endpoint, identity: Identity, timeout_ms: int) -> None:
         chosen = self._chosen
         # A refused token causes a new choice too, because only the other addresses can show whether the token or this
         # node is the wrong one.
-        if chosen is None or not identity.accepts or identity.objection(chosen):
+        if (
+            chosen is None
+            or not identity.accepts
+            or identity.objection(chosen)
+            or self._has_other_store(node)
+        ):
+            now_s = asyncio.get_running_loop().time
             # The survey may take half of the timeout, converted to seconds.
-            chosen = await self._choose(node, identity, min(SURVEY_S, timeout_ms / 2000))
-        if why := identity.objection(chosen):
+            survey_s = min(SURVEY_S, timeout_ms / 2000)
+            until_s = now_s() + min(self._retry_ms, timeout_ms) / 2000
+            # An address that is silent may have the store, and only be restarting.
+            while (chosen := await self._choose(node, identity, survey_s)) is None:
+                if now_s() >= until_s or all(map(self._has_other_store, self._nodes)):
+                    raise self._refusal(node)
+                await asyncio.sleep(ASK_AGAIN_S)
+        if why := "has another store" if self._has_other_store(node) else identity.objection(chosen):
             raise Unreachable(f"{node.url} {why}", url=node.url)
 
-    async def _choose(self, node: Endpoint, own: Identity, limit_s: float) -> Identity:
-        """Ask the addresses other than `node`, until further responses could not change the choice."""
+    async def _choose(self, node: Endpoint, own: Identity, limit_s: float) -> Identity | None:
+        """Ask the addresses other than `node`, until further responses could not change the choice.
+
+        Returns None if all that respond have another store.
+        """
         # `own` is the identity that `node` has already given, so `asked` is empty if there is only one address.
         asked = {each: self._ask(each) for each in self._nodes if each is not node}
         now_s = asyncio.get_running_loop().time
         until_s = now_s() + limit_s
         while True:
             heard = {each: identity_in(task.result()) for each, task in asked.items() if task.done()}
-            heard[node] = own
-            identities = [it for each in self._nodes if (it := heard.get(each))] or [own]
-            best = choose_cluster(identities, self.known_id)
-            has_majority = 2 * identities.count(best) > len(self._nodes)
-            is_known = best.cluster_id == self.known_id
-            # The silent addresses need not be awaited in two cases:
-            # - The best cluster is the known one, and it accepts the token or is at a majority of the addresses.
-            # - No cluster is known yet, and the best one is at a majority of the addresses.
-            # If another cluster is known, a majority is not enough, because a silent address may still have that one.
-            is_sure = (best.accepts or has_majority) if is_known else (has_majority and not self.known_id)
+            identities = self._candidates(heard | {node: own})
+            best = choose_cluster(identities, self.known_id) if identities else None
             waiting = [task for task in asked.values() if not task.done()]
-            if is_sure or not waiting or now_s() >= until_s:
+            if (best and self._is_sure(best, identities)) or not waiting or now_s() >= until_s:
                 break
             await self._wait(waiting, until_s - now_s())
-        # A client with several addresses keeps its first known cluster, so that it can return there after an outage.
-        # With one address (`asked` is empty), there is nowhere to return to, so any cluster that accepts the token
-        # becomes the known one.
+        if best is None:
+            return None
+        # With one address (`asked` is empty), there is nothing to prefer, so any cluster that accepts the token becomes
+        # the known one.
         if best.accepts and not (self.known_id and asked):
             self.known_id = best.cluster_id or None
-        if self.known_id not in {None, best.cluster_id} and len(identities) < len(self._nodes):
-            self._due_ms = self._allowed_ms  # the known cluster may return at a silent address
         self._chosen = best
         return best
+
+    def _candidates(self, heard: Mapping[Endpoint, Identity | None]) -> list[Identity]:
+        """Return the identities of the nodes that have the client's store, or else of those that may have it."""
+        places = {node: place for place, node in enumerate(self._nodes)}
+        possible = [
+            (identity, self._store.is_at(node.view) or identity.cluster_id == self.known_id)
+            for node in sorted(heard, key=lambda node: places.get(node, len(places)))
+            if (identity := heard[node]) and not self._has_other_store(node)
+        ]
+        return [each for each, is_proven in possible if is_proven] or [each for each, _ in possible]
+
+    def _is_sure(self, best: Identity, identities: Sequence[Identity]) -> bool:
+        """Return whether the silent addresses need not be awaited."""
+        has_majority = 2 * identities.count(best) > len(self._nodes)
+        if best.cluster_id == self.known_id:
+            return best.accepts or has_majority
+        # If another cluster is known, a majority is not enough, because a silent address may still have that one.
+        return has_majority and not self.known_id
 
     async def _wait(self, asked: Sequence[asyncio.Task[NodeView | ShoalError]], limit_s: float) -> None:
         await asyncio.wait(asked, timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
@@ -170,6 +247,8 @@ class MemberDiscovery:
             answer = error
         node.identity = identity_in(answer)
         node.view = answer if isinstance(answer, NodeView) else None
+        if node.view is not None:
+            self._store.learn(node.view)
         return answer
 
     def refresh_soon(self) -> None:
@@ -208,10 +287,14 @@ class MemberDiscovery:
             await asyncio.wait([asking := self._ask(node)], timeout=limit_s)
             if not asking.done() or (identity := node.identity) is None:
                 continue
-            # An unexpected identity causes a new choice, and the node is skipped if it does not fit that either.
-            differs = identity.cluster_id != (self.known_id or "") or self.objection(node)
-            if differs and identity.objection(await self._choose(node, identity, SURVEY_S)):
+            # The members of a cluster count only once it is known to have the client's store.
+            if node.view is not None and not self._store.is_at(node.view):
                 continue
+            # An unexpected identity causes a new choice, and the node is skipped if it does not fit that either.
+            if identity.cluster_id != (self.known_id or "") or self.objection(node):
+                chosen = await self._choose(node, identity, SURVEY_S)
+                if chosen is None or identity.objection(chosen):
+                    continue
             answer = asking.result()
             if isinstance(answer, NotFound) or (isinstance(answer, NodeView) and self._take(node, answer)):
                 return

@@ -31,6 +31,9 @@ class NodeView(msgspec.Struct):
     removed: bool = False
     latest_level: int = 0
     version: str = ""
+    history: str | None = None
+    """The history id of the store that the request has named. It is "" if the node lacks that store."""
+    lineage: list[str] = []
 
     def require_release(self, url: str) -> None:
         """Raise OutdatedNode if the node at `url` is too old, or the leader is, to which it passes requests on."""

@@ -25,8 +25,8 @@ from shoal.errors import ShoalError
 from shoal.model import read_frames as frames
 from shoal.model.append_frames import encode
 
-Received = Callable[[Endpoint, Response], Response | ShoalError]
-"""Turns a node's response, of any status, into the outcome of an attempt."""
+Received = Callable[[Endpoint, Response], Response | ShoalError | None]
+"""Turns a node's response, of any status, into the outcome of an attempt. None asks for a request."""
 
 
 @dataclass(slots=True)

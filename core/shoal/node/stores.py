@@ -42,7 +42,7 @@ class Stores:
     """The open stores of a node.
 
     The callback `history` returns a store's history id, given the log index at which the store was created. The history
-    id changes when the store is restored or recovered (see shoal.raft.history).
+    id changes when the store is restored or recovered (see shoal.raft.history). `lineage` names its former histories.
     """
 
     def __init__(
@@ -65,6 +65,7 @@ class Stores:
         failures: Failures,
         failed: Callable[[BaseException], None],
         history: Callable[[int], str],
+        lineage: Callable[[int], list[str]],
         damage: DamageReports,
     ) -> None:
         self._config = config
@@ -85,6 +86,7 @@ class Stores:
         self._failures = failures
         self._failed = failed
         self._history = history
+        self._lineage = lineage
         self._damage = damage
         self._open: dict[str, LocalStore] = {}
         self._contexts: dict[str, StoreContext] = {}
@@ -273,6 +275,7 @@ class Stores:
             leadership=self._leadership,
             parked=partial(self._parked, name),
             history=partial(self._history, created_index),
+            lineage=partial(self._lineage, created_index),
             archives=self._archives,
             failures=self._failures,
             clock_state=self._clock_state,

@@ -7,7 +7,7 @@ keeps its members, so it keeps their mark too, and adds a second one.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from hashlib import blake2b
 
@@ -49,6 +49,17 @@ def history_id(configuration: Configuration, cluster_id: str, created_index: int
     The id depends on `created_index`, the entry that created the store, because a recreated store reuses positions.
     """
     return _id_of(configuration.retired_keys, cluster_id, created_index)
+
+
+def lineage(own: str, origins: Mapping[str, int], created_index: int) -> list[str]:
+    """Name the present history of a store, and then those from which it descends. No other store has any such name.
+
+    `own` is the history id of the whole log. `origins` has the last entry that the log has of each former history, or 0
+    if that is not known.
+    """
+    # A store that was created after a history had ended is not the one which that history has created at this index.
+    shared = [history for history, last in origins.items() if last == 0 or last >= created_index]
+    return [f"{history}-{created_index}" for history in dict.fromkeys([own, *reversed(shared)])]
 
 
 @lru_cache(maxsize=1024)

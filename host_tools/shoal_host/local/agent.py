@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from typing import Final
 
-from shoal.errors import ConfigError, ShoalError, Unauthorized
+from shoal.errors import ConfigError, OtherHistory, ShoalError, Unauthorized
 from shoal.types import CaughtUp, Event, EventFilter
 from shoal_host.local.children import Child
 from shoal_host.local.node import STOP_S, LocalNode, ProcessExited, wait_token_accepted
@@ -107,6 +107,10 @@ async def show_readings(node: LocalNode) -> None:
                 after = item.position
                 if not isinstance(item, CaughtUp) and item.event_type == _MEASURED:
                     print_status(one_line(reading_line(item)))
+        except OtherHistory as error:
+            note(f"shoal: connecting again, because the store has changed: {one_line(str(error))}")
+            after = None
+            await asyncio.sleep(_RETRY_S)
         except ShoalError as error:
             if error.retryable:
                 note(f"shoal: waiting for more readings: {one_line(str(error))}")

@@ -1,4 +1,4 @@
-"""Tests that a client sends the `Shoal-History` header with positions, so that a restore can be detected."""
+"""Tests that a client sends the `Shoal-History` header, so that a restore can be detected."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.fixtures.clients import Clients
 PAGE = json_response({"events": [], "head": 9, "next": 9}, Shoal_History="before")
 MANY = json_response({"position": 9, "results": [{"stream_id": "s", "first_version": 0, "version": 0}]})
 SETTLED = json_response({"checkpoint": 9})
-RESTORED = problem(409, "other-history", expected_history="before", actual_history="after")
+RESTORED = problem(409, "other-history", expected_history="before", actual_history="after", shared_through=5)
 WRITES = [StreamWrite("s", ANY_VERSION, [NewEvent("e", 1)])]
 
 
@@ -42,7 +42,7 @@ async def test_reads_send_the_first_history_received(clients):
         assert sent(node) == [None, "before", "before"]
 
 
-async def test_only_writes_that_name_a_position_or_a_lease_send_the_history(clients):
+async def test_every_write_sends_the_history(clients):
     query = Query((QueryItem(("x",)),))
     async with ScriptedNode(PAGE, MANY, MANY, MANY, SETTLED) as node:
         store = clients.connect(node)
@@ -52,7 +52,7 @@ async def test_only_writes_that_name_a_position_or_a_lease_send_the_history(clie
         await store.streams.append_many(WRITES, Condition(query, 9))
         await store.subscriptions.ack_through("s", 9)
         await store.subscriptions.ack_leases("s", ["lease"])
-        assert sent(node)[1:] == [None, None, "before", "before", "before"]
+        assert sent(node)[1:] == ["before"] * 5
 
 
 async def test_a_reconnecting_tail_detects_that_its_store_was_restored(clients):
@@ -98,7 +98,7 @@ async def test_a_given_history_replaces_the_clients_own(clients):
 
 async def test_a_paged_read_keeps_the_history_of_its_first_page(clients):
     first = json_response({"events": [], "head": 9, "next": 4}, Shoal_History="after")
-    again = problem(409, "other-history", expected_history="after", actual_history="last")
+    again = problem(409, "other-history", expected_history="after", actual_history="last", shared_through=5)
     async with ScriptedNode(PAGE, RESTORED, first, again) as node:
         store = clients.connect(node)
         await store.streams.read_all()

@@ -85,6 +85,7 @@ class Delivery:
         maybe_poison_through: int = 0,
         extended: Mapping[int, int] | None = None,
         consumers: Consumers | None = None,
+        stamp: Callable[[], int] = int,
     ) -> None:
         self.options: SubscriptionOptions = in_effect(state.options)
         self.scanned = state.checkpoint
@@ -107,6 +108,8 @@ class Delivery:
         self.blocked_by_isolation = False
         """Whether the last `lease` call returned nothing because a possible poison event must be delivered alone."""
         self._term = term
+        self._stamp = stamp
+        """Returns the stamp of the store's history, which a fork can change within a term."""
         self._failures = dict(state.attempts)
         """The replicated number of failures by position, for the events that are not in the window yet."""
         self._maybe_poison_through = self._maybe_poison_replays_through = maybe_poison_through
@@ -130,7 +133,7 @@ class Delivery:
 
     def next_generation(self, state: SubscriptionState) -> Delivery:
         """Return a new `Delivery` for use after the subscription is reset, with the same consumers and no leases."""
-        new = Delivery(state, self._term, consumers=self.consumers.without_leases())
+        new = Delivery(state, self._term, consumers=self.consumers.without_leases(), stamp=self._stamp)
         new.delivered = self.delivered
         new.redeliveries = self.redeliveries
         self.is_replaced = True
@@ -385,7 +388,7 @@ class Delivery:
             or (self._maybe_poison_left and rows[0][POSITION] <= self._maybe_poison_through)
         ):
             return []
-        tokens = first_tokens(self._term, self.generation, rows)
+        tokens = first_tokens(self._term, self.generation, self._stamp(), rows)
         grant = self.consumers.grant(consumer)
         due_ms = now_ms + options.ack_timeout_ms
         self.consumers.add_leases(consumer, self._ranges.lease(rows, tokens, grant, due_ms))
@@ -450,7 +453,7 @@ class Delivery:
 
     def lease_of(self, item: Item) -> Lease:
         """The lease under which the item is delivered."""
-        return Lease(self._term, self.generation, item.position, item.attempt)
+        return Lease(self._term, self.generation, item.position, item.attempt, self._stamp())
 
     def return_leases(self, leases: Iterable[Lease]) -> None:
         """Make the events of these leases ready again. Leases that are no longer current are ignored."""

@@ -48,6 +48,7 @@ from shoal.model.machine.commands import (
     SetRetention,
     SetRollingRetention,
     SubscriptionCommand,
+    TimedWrite,
     Write,
 )
 from shoal.model.machine.deleted_ids import cut, delete
@@ -412,6 +413,7 @@ def _import(state: StoreState, view: View, command: ImportEvents, clock_us: int,
     for write, head in zip(writes, heads, strict=True):
         if write.events and write.expected_version != ANY_VERSION:
             check_expected_version(write, head)
+    freed += _forgotten_ids(state, command.writes, heads)
     epoch_us = next_epoch_us(state, clock_us)
     cuts = _skip_versions(state, view, command, {each.stream_id for each in writes if each.events}, epoch_us)
     skipped_to = max((each.removed.position for each in cuts), default=0)
@@ -434,6 +436,24 @@ def _import(state: StoreState, view: View, command: ImportEvents, clock_us: int,
         names = (dict.fromkeys(each, position) for each in (command.removed_types, command.removed_tags))
         parts.append(NamesRemoved(Removed(position, *names)))
     return Decision(EventsImported(parts) if parts else None, imported(result, stored, rows))
+
+
+def _forgotten_ids(
+    state: StoreState, writes: Sequence[TimedWrite], heads: Sequence[Head | None]
+) -> list[tuple[str, bytes | str]]:
+    """Return an id for each write that may bring back a deleted stream whose ids have expired.
+
+    Only the times then show that: an event has happened before the delete.
+    """
+    found: list[tuple[str, bytes | str]] = []
+    for write, head in zip(writes, heads, strict=True):
+        if head is None or head.live or head.deletion is None or not _known_from(state, head):
+            continue
+        deleted_us = head.deletion.epoch_us
+        earlier = (each for each in write.events if (each.occurred_us or deleted_us) < deleted_us)
+        if (event := next(earlier, None)) is not None:
+            found.append((write.stream_id, event.event_id))
+    return found
 
 
 def _skip_versions(

@@ -56,6 +56,7 @@ from shoal.storage.tables.deletions_db import (
     forget_oldest,
     save_deletion,
     save_removed,
+    save_returned,
 )
 from shoal.storage.tables.hash_chain import GENESIS, link, row_digest, stream_digest
 from shoal.storage.tables.related_index import index_rows, unindex
@@ -285,6 +286,9 @@ class StoreDb:
             # `freed` lists the deleted events whose ids the new rows reuse. Their rows must go first.
             if change.freed:
                 self._free(change.freed)
+                returned = {stream_id for stream_id, _ in change.freed}
+                lasts = {row[STREAM_ID]: row[POSITION] for row in change.rows if row[STREAM_ID] in returned}
+                save_returned(self.db.connection, lasts)
         rows = [*flatten.from_iterable(change.rows for change in changes)]
         columns = self._columns(changes, rows)
         names = ", ".join(columns)

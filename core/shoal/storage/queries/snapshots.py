@@ -17,6 +17,7 @@ from shoal.storage.extents import (
     reads,
 )
 from shoal.storage.queries.streams import head
+from shoal.storage.tables.deletions_db import last_returned
 from shoal.store.common.beginnings import FirstEvent, Start, preference
 from shoal.types import Snapshot
 
@@ -95,7 +96,8 @@ def starts(connection: apsw.Connection, firsts: Sequence[FirstEvent], max_bytes:
         begins_at = stream_head.begins_at
         covering = _covering(connection, first) if begins_at == first.version else []
         recreated = stream_head.recreated_from == first.version
-        found.append(Start(begins_at, min(covering, key=preference, default=None), recreated))
+        returned = last_returned(connection, first.stream_id) if stream_head.recreated_from else 0
+        found.append(Start(begins_at, min(covering, key=preference, default=None), recreated, returned))
         max_bytes -= found[-1].size_bytes
         if max_bytes <= 0:
             break

@@ -12,7 +12,9 @@ A file at feature level 1 has none of these tables, so it keeps the rows of soft
 #
 # - `deleted_id` has the ids of the removed events, so the retry is recognised.
 # - `deletion` has one row for the stream, with version 99, its hash, and a `Deletion`.
-# - `removed` has the last removed position of each type and tag, for append conditions.
+# - `removed` has the last removed position of each type and tag, for append conditions. Its rows of the kind "any"
+#   that name a stream have the last position at which deleted events have returned to that stream. Release 0.10 copies
+#   such rows without reading them, and no command is decided by them.
 #
 # Ids expire with time, and as the store removes further ids. A `Deletion` therefore has the time of the removal
 # (`epoch_us`) and the store's count of removed ids just after it (`total`). `known_from` is the first version whose id
@@ -25,6 +27,7 @@ A file at feature level 1 has none of these tables, so it keeps the rows of soft
 from __future__ import annotations
 
 import itertools
+from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -243,6 +246,20 @@ def save_removed(connection: apsw.Connection, removed: Removed) -> None:
     lasts = [("any", "", removed.position)]
     lasts += [("type", name, position) for name, position in removed.types.items()]
     lasts += [("tag", name, position) for name, position in removed.tags.items()]
+    _save_lasts(connection, lasts)
+
+
+def save_returned(connection: apsw.Connection, positions: Mapping[str, int]) -> None:
+    """Record for each stream the position up to which an append has brought back its deleted events."""
+    _save_lasts(connection, [("any", stream_id, position) for stream_id, position in positions.items()])
+
+
+def last_returned(connection: apsw.Connection, stream_id: str) -> int:
+    """Return the last position at which deleted events have returned to a stream, or 0."""
+    return last_removed(connection, "any", stream_id) if has_deletions(connection) else 0
+
+
+def _save_lasts(connection: apsw.Connection, lasts: Sequence[tuple[str, str, int]]) -> None:
     connection.executemany(
         "INSERT INTO removed VALUES (?,?,?,?) ON CONFLICT DO UPDATE SET position = excluded.position, "
         "digest = excluded.digest WHERE excluded.position > position",

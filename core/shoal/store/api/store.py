@@ -153,7 +153,7 @@ class Store(Protocol):
         """Tell the node how far a projection has come in `history`."""
 
     async def _starts(self, firsts: Sequence[FirstEvent], consistency: Consistency | None) -> list[Start]:
-        """Tell an export where up to `MOST_STREAMS` streams begin. The answer may end after any stream."""
+        """Tell exports and projections how up to `MOST_STREAMS` streams begin. The answer may end after any stream."""
 
     async def _removed(self, after: str, consistency: Consistency | None) -> RemovedPage:
         """Tell an export what was removed, from "" on. Raises Forbidden."""

@@ -30,12 +30,14 @@ class FirstEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Start(NamedTuple):
     """Where a shortened stream begins. If that is at the `FirstEvent`, a `snapshot` may cover the removed events.
 
-    `recreated` says that the stream was deleted, and began again with the `FirstEvent`.
+    `recreated` says that the stream was deleted, and began again with the `FirstEvent`. `returned_through` is the last
+    position at which an undone delete has brought events back to the stream, or 0.
     """
 
     begins_at: int | None = None
     snapshot: Snapshot | None = None
     recreated: bool = False
+    returned_through: int = 0
 
     @property
     def size_bytes(self) -> int:

@@ -13,10 +13,8 @@ from shoal.base.text import counted, escape_controls
 from shoal.errors import ShoalError
 from shoal.model.delivery.delivery import Delivery
 from shoal.model.delivery.losses import Loss
-from shoal.model.delivery.selectors import compile_selector, selects
 from shoal.model.delivery.window import HOLDING_FAILURES
 from shoal.model.encoding.values import exact_value
-from shoal.model.machine.commands import Definition
 from shoal.model.machine.subscription_options import retries_without_end
 from shoal.model.machine.subscriptions import (
     Owner,
@@ -26,13 +24,12 @@ from shoal.model.machine.subscriptions import (
     cause_of_delay,
     output_name,
 )
-from shoal.model.rows import POSITION, STREAM_ID, VERSION
+from shoal.model.rows import STREAM_ID, VERSION
 from shoal.model.time.timestamps import Span
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.retention_holds import LOSSES, LOST
 from shoal.store.reads.stream_reads import read_page_within
 from shoal.store.subscriptions.lag import PAYLOAD_BYTES, PAYLOAD_ROWS
-from shoal.store.subscriptions.source import matching_rows
 
 APPLYING_SECONDS = 0.2
 READING_SECONDS = 1

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from shoal.store.transfer.export_file import Beginning, Reader
+from shoal.store.transfer.stream_records import LastVersions
 from shoal.types import Event
 
 BATCH_BYTES: Final = 1024 * 1024
@@ -83,16 +84,27 @@ class Batches:
 
 
 def batches_of(reader: Reader, most_events: int) -> Iterator[list[Line]]:
-    """Yield the batches of a file. An archive has no `Beginning`, so its stream gets one here."""
+    """Yield the batches of a file. Each stream that it has from a later version than 0 gets a `Beginning` here."""
     batches = Batches(most_events)
     is_archive = reader.header.kind == "archive"
     recreated_from = reader.header.origin.get("recreated_from", 0)
+    origin = reader.header.origin
+    # A salvage's file has single events, whose versions may be guesses.
+    seen = None if is_archive or origin.get("salvage") else LastVersions()
+    is_selection = reader.header.selects_within_streams or "after" in origin
     stream_id = None
     size = reader.size
     for item in reader:
         if is_archive and item.stream_id != stream_id:
             stream_id = item.stream_id
             batches.add(Beginning(stream_id, item.version, recreated=item.version == recreated_from), 0, 0)
+        elif seen is not None and seen.add(item.stream_id) and isinstance(item, Event) and item.version:
+            # Before release 0.10, a file did not say that a stream was begun again.
+            batches.add(
+                Beginning(item.stream_id, item.version, recreated=not is_selection, is_selected=is_selection),
+                0,
+                0,
+            )
         yield from batches.add(item, reader.line, reader.size - size)
         size = reader.size
     yield from batches.finish()

@@ -2,24 +2,24 @@
 
 # For example, retention has removed versions 0 to 99 of a stream, so its export has 100 to 150 and a snapshot at 120.
 # An empty store *marks* the missing beginning: it keeps these versions, and refuses what would need the earlier events.
-# Where no beginning can be marked, the events become versions 0 to 50, and the snapshot is saved at 20. Without the
-# snapshot, that stream would look whole but give a wrong aggregate, so it is refused.
+# Where no beginning can be marked, the events become versions 0 to 50, and the snapshot is saved at 20. That stream
+# would look whole although it is not, so it is refused unless gaps are accepted.
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from shoal.base.decimals import exact_value
-from shoal.errors import StreamNotFound, StreamTombstoned
+from shoal.errors import EventDeleted, EventIdReused, StreamNotFound, StreamTombstoned, WrongExpectedVersion
 from shoal.model.event_copies import payload_value
 from shoal.model.reads import aggregates
 from shoal.model.reads.snapshot_kinds import serves_aggregate
 from shoal.store.api import Store, Streams
 from shoal.store.transfer.export_file import Beginning
 from shoal.store.transfer.known_events import find
-from shoal.types import Event, Snapshot, StreamPage
+from shoal.types import MAX_VERSION, NO_STREAM, Event, NewEvent, Snapshot, StreamPage
 
 _ARCHIVES_FIRST: Final = (
     "Import its archives first, oldest first and into an empty stream, or pass --no-snapshot to import the events "
@@ -32,13 +32,15 @@ class Fit(NamedTuple):
     """How a stream's events fit the store. `gap` says why they should be refused, and what to do.
 
     `is_unmarked` says that the stream would lack its first events, and still look whole. `is_unverified` says that
-    the events would follow others that may not be the original's.
+    the events would follow others that may not be the original's, and `has_deleted_events` that the original has
+    deleted those others.
     """
 
     gap: str | None = None
     is_unmarked: bool = False
     is_unverified: bool = False
     snapshot: Snapshot | None = None
+    has_deleted_events: bool = False
 
 
 async def fit_of(
@@ -68,7 +70,15 @@ async def fit_of(
     if stored_first:
         # The store has earlier events. The file's snapshot is taken only if the store numbers them as the file does.
         return Fit(snapshot=beginning.snapshot if stored_first.version == first.version else None)
-    # The store has the stream without `first`, so the file must continue where the store ends.
+    return await _fit_at_end(streams, beginning, first, recreated_from, page)
+
+
+async def _fit_at_end(
+    streams: Streams, beginning: Beginning, first: Event, recreated_from: int, page: StreamPage
+) -> Fit:
+    """Examine a stream that the store has without `first`, so that the file must continue where the store ends."""
+    if beginning.is_selected and page.begins_at is not None and await _fate_of(streams, first) == "stored":
+        return Fit()  # The file is imported again, after the store has removed its first events.
     last = (await streams.read_page(first.stream_id, page.version, 1)).events[-1]
     held = page.version + 1 - page.events[0].version if page.begins_at is None else None
     if (reason := _why_not_continued(last, first, held, recreated_from)) is not None:
@@ -78,14 +88,62 @@ async def fit_of(
     return Fit(is_unverified=last.epoch_us < first.epoch_us, snapshot=beginning.snapshot)
 
 
-async def has_deleted_events(streams: Streams, first: Event) -> bool:
-    """Whether the store has events of the stream from before `first`, with which the original began it again."""
+async def fit_of_recreated(streams: Streams, first: Event, *, reuse_ids: bool) -> Fit:
+    """Examine a stream that the original has deleted, and has begun again with `first`."""
     page = await _first_page(streams, first.stream_id)
-    return (
-        page is not None
-        and page.events[0].version < first.version
-        and page.events[0].event_id != first.event_id
+    if page is None or page.events[0].event_id == first.event_id:
+        return Fit()
+    fate = await _fate_of(streams, first)
+    # Whoever undoes a delete puts the newer events back behind the earlier ones on purpose.
+    if reuse_ids and fate != "unknown":
+        return Fit()
+    if fate == "stored" and not await find(streams, first.stream_id, first.event_id):
+        return Fit()  # The store has removed `first` since, and with it all earlier events.
+    return Fit(
+        f"the original has deleted it and begun it again at version {first.version}, but this store has other events "
+        "of it, so its aggregate would be wrong. Delete it here and repeat the import, or pass --no-snapshot to import "
+        "the events anyway",
+        has_deleted_events=True,
     )
+
+
+async def fit_unread(streams: Streams, beginning: Beginning) -> Fit:
+    """Examine a stream that the token may not read, by its version alone."""
+    version = await _version_of(streams, beginning.stream_id)
+    if version == NO_STREAM:
+        return Fit() if beginning.recreated else _unmarked(beginning)
+    if beginning.is_selected and version >= beginning.version - 1:
+        return Fit()
+    return Fit(
+        f"the file has it from version {beginning.version}, but in the store it ends at {version}, and the token may "
+        "not read whether those events fit. Use a token that may, or pass --no-snapshot to import the events anyway",
+        is_unverified=True,
+    )
+
+
+async def _version_of(streams: Streams, stream_id: str) -> int:
+    """Return a stream's version, which even a token that may only append learns from a refused append."""
+    try:
+        await streams.append(stream_id, MAX_VERSION, [NewEvent("probe", None)])
+    except WrongExpectedVersion as error:
+        return error.actual
+    except StreamTombstoned:  # A tombstone refuses the stream's events anyway.
+        return NO_STREAM
+    return MAX_VERSION
+
+
+async def _fate_of(streams: Streams, event: Event) -> Literal["unknown", "stored", "deleted"]:
+    """Return what the store remembers of the event's id in its stream. A "stored" event may have been removed."""
+    # No stream has this version, so nothing is stored. The id is checked before it.
+    try:
+        await streams.append(event.stream_id, MAX_VERSION, [NewEvent("probe", None, event_id=event.event_id)])
+    except WrongExpectedVersion:
+        return "unknown"
+    except EventDeleted:
+        return "deleted"
+    except EventIdReused:
+        pass
+    return "stored"
 
 
 async def save_snapshot(store: Store, snapshot: Snapshot, event: Event) -> None:
@@ -117,30 +175,25 @@ async def _first_page(streams: Streams, stream_id: str) -> StreamPage | None:
 
 
 def _unmarked(beginning: Beginning) -> Fit:
-    if (reason := _why_uncovered(beginning)) is not None:
-        return Fit(f"{_wrong(reason)}. {_TO_MARK}", is_unmarked=True)
-    return Fit(is_unmarked=True, snapshot=beginning.snapshot)
+    lacking = (
+        f"the file lacks its events before version {beginning.version}, and the stream would still look whole"
+    )
+    snapshot = beginning.snapshot if _can_replace(beginning) else None
+    return Fit(f"{lacking}. {_ARCHIVES_FIRST}. {_TO_MARK}", is_unmarked=True, snapshot=snapshot)
 
 
 def _wrong(reason: str) -> str:
     return f"{reason}, so its aggregate would be wrong. {_ARCHIVES_FIRST}"
 
 
-def _why_uncovered(beginning: Beginning) -> str | None:
-    """Return why a stream whose oldest events are missing cannot be imported, or None if it can.
-
-    The import file must have a usable snapshot that replaces the events before `beginning`.
-    """
+def _can_replace(beginning: Beginning) -> bool:
+    """Whether the snapshot can stand for the missing events in a stream that looks whole."""
     snapshot = beginning.snapshot
-    lacking = f"the file lacks its events before version {beginning.version}"
-    if snapshot is None:
-        return f"{lacking} and has no snapshot of them"
-    # The imported stream would look whole, so `load` would start from its first event once the state's class changes.
-    if not serves_aggregate(snapshot):
-        return f"{lacking}, and their snapshot holds a program's state"
-    if snapshot.version < beginning.version and not isinstance(snapshot.data, Mapping):
-        return f"{lacking}, and their snapshot is not an object that the next event can be folded into"
-    return None
+    # `load` would start from the stream's first event once the class of a program's state changes.
+    if snapshot is None or not serves_aggregate(snapshot):
+        return False
+    # The next event may have to be folded into the snapshot.
+    return snapshot.version >= beginning.version or isinstance(snapshot.data, Mapping)
 
 
 def _why_not_continued(last: Event, first: Event, held: int | None, recreated_from: int) -> str | None:

@@ -7,10 +7,12 @@ using it.
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import chain
-from typing import Any, BinaryIO, Final, Literal
+from tempfile import SpooledTemporaryFile
+from typing import Any, BinaryIO, Final, Literal, cast
 from zlib import crc32
 
 import msgspec
@@ -36,6 +38,9 @@ NAMES_BYTES: Final = 16 * 1024 * 1024
 SUFFIXES: Final[dict[str, Compression | None]] = {".jsonl": None, ".jsonl.zst": "zstd", ".jsonl.lz4": "lz4"}
 
 COMPRESSION_MAGIC: Final[dict[bytes, Compression]] = {b"\x28\xb5\x2f\xfd": "zstd", b"\x04\x22\x4d\x18": "lz4"}
+MOST_CUT_SHORT: Final = 1_000
+"""How many streams the end line names as cut short. An import stops when it has refused that many."""
+_COPY_MEMORY_BYTES: Final = 4 * 1024 * 1024
 _PIECE_BYTES: Final = 256 * 1024
 _CHECK: Final = b',"check":"%08x"}'
 _LINE_END: Final = _CHECK + b"\n"
@@ -77,18 +82,25 @@ class Header(msgspec.Struct, frozen=True, tag_field="shoal", tag="header"):
     has_deleted_streams: bool | UnsetType = UNSET
     removed: RemovedNames | UnsetType = UNSET
 
+    @property
+    def selects_within_streams(self) -> bool:
+        """Whether the file may lack events in the middle or at the end of a stream."""
+        return not {"since", "until", "types"}.isdisjoint(self.origin)
+
 
 class Beginning(msgspec.Struct, frozen=True):
     """A record in an export file which says that a stream's events before `version` were removed.
 
     The record precedes the stream's first event. `snapshot`, if present, covers the removed events. If the stream
-    is `recreated`, the earlier events were deleted, so it lacks nothing.
+    is `recreated`, the earlier events were deleted, so it lacks nothing. With `is_selected`, which no file states,
+    the original still had the earlier events, and a selection has left them out.
     """
 
     stream_id: str
     version: int
     snapshot: Snapshot | None = None
     recreated: bool = False
+    is_selected: bool = False
 
 
 class _EventLine(event_json.ReadEvent):
@@ -129,6 +141,7 @@ class _End(msgspec.Struct, tag_field="shoal", tag="end", omit_defaults=True):
     deleted_streams: list[str] = []
     more_deleted_streams: int = 0
     removed: RemovedNames | None = NO_NAMES
+    cut_short: list[str] = []
 
 
 _encode: Final = msgspec.json.Encoder().encode
@@ -186,14 +199,19 @@ class Writer:
         """Return the final bytes of a file that cannot be completed."""
         return self.compressed(b"%b%b}\n" % (_FAILURE_LINE, msgspec.json.encode(reason)))
 
-    def end(self, deleted: DeletedStreams | None = None, removed: RemovedNames | None = NO_NAMES) -> bytes:
+    def end(
+        self,
+        deleted: DeletedStreams | None = None,
+        removed: RemovedNames | None = NO_NAMES,
+        cut_short: Iterable[str] = (),
+    ) -> bytes:
         """Return the file's final bytes, which include the end line.
 
         Without them, readers refuse the file as truncated. `removed` has the names that must be added to those of the
-        header, and is None if they are too many.
+        header, and is None if they are too many. `cut_short` has the streams whose last events are of other types.
         """
         deleted = deleted or DeletedStreams()
-        self._add_line(_End(self.events, deleted.names, deleted.unnamed, removed))
+        self._add_line(_End(self.events, deleted.names, deleted.unnamed, removed, [*cut_short]))
         return self.encode(())
 
     def _add_line(self, value: object) -> None:
@@ -237,9 +255,16 @@ class Reader:
         """The size in bytes of the lines read so far."""
         self.deleted = DeletedStreams()
         self.removed_meanwhile: RemovedNames | None = NO_NAMES
-        """These two have what the end line says, once the iteration has ended."""
+        self.cut_short: list[str] = []
+        """These three have what the end line says, once the iteration has ended."""
         self._check = 0
-        self._lines = self._split(file, max_bytes)
+        self._file = file
+        self._max_bytes = max_bytes
+        self._copy = None if file.seekable() else SpooledTemporaryFile(_COPY_MEMORY_BYTES)  # noqa: SIM115 - see below
+        """What was read from a pipe, for `again`. It is closed when this reader is dropped."""
+        if self._copy is not None:
+            weakref.finalize(self, self._copy.close)
+        self._lines = self._split(max_bytes)
         # A UTF-8 byte order mark is ignored.
         first = next(self._lines, b"").removeprefix(b"\xef\xbb\xbf")
         header = self._decoded(first) if first.startswith(_OWN_LINE) else None
@@ -252,6 +277,20 @@ class Reader:
                 f"declares format {header.format}, but this release reads {FORMAT}: update shoal"
             )
         self.header = header
+        if not header.selects_within_streams:
+            self._copy = None
+
+    def again(self) -> Reader:
+        """Return a reader from the beginning. This one must have ended, and its header must select within streams."""
+        file = cast("BinaryIO", self._copy or self._file)
+        file.seek(0)
+        return Reader(file, self._max_bytes)
+
+    def _read(self, size: int) -> bytes:
+        piece = self._file.read(size)
+        if self._copy is not None:
+            self._copy.write(piece)
+        return piece
 
     def __iter__(self) -> Iterator[Event | Beginning]:
         for line in self._lines:
@@ -269,6 +308,7 @@ class Reader:
             elif not any(map(bytes.strip, self._lines)):
                 self.deleted = DeletedStreams(item.deleted_streams, item.more_deleted_streams)
                 self.removed_meanwhile = item.removed
+                self.cut_short = item.cut_short
                 return
             else:
                 raise self._damaged("follows the end line: remove it, or pass each file separately")
@@ -296,10 +336,10 @@ class Reader:
             raise self._damaged(f"is not valid ({error}): use an unchanged copy of the file") from error
         return item
 
-    def _split(self, file: BinaryIO, max_bytes: int) -> Iterator[bytes]:
+    def _split(self, max_bytes: int) -> Iterator[bytes]:
         """Yield the lines after decompression, and keep `line` up to date."""
-        start = file.read(4)
-        pieces: Iterator[bytes] = chain([start], iter(partial(file.read, _PIECE_BYTES), b""))
+        start = self._read(4)
+        pieces: Iterator[bytes] = chain([start], iter(partial(self._read, _PIECE_BYTES), b""))
         if start in COMPRESSION_MAGIC:
             pieces = archive.decompress_stream(pieces, COMPRESSION_MAGIC[start])
         # This is the beginning of a line that continues in the next piece.

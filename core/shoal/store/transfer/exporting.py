@@ -31,6 +31,7 @@ from shoal.store.api import Store
 from shoal.store.common.beginnings import MOST_STREAMS, FirstEvent, Start
 from shoal.store.common.copying import copying
 from shoal.store.transfer.export_file import (
+    MOST_CUT_SHORT,
     NAMES_BYTES,
     NO_NAMES,
     Beginning,
@@ -82,6 +83,8 @@ class Export:
         """The types and tags of removed events, if the header has them. `start` sets them."""
         self.removed_meanwhile: RemovedNames | None = NO_NAMES
         """Those that were added during the export, or None if they are too many. `pages` sets them at its end."""
+        self.cut_short: list[str] = []
+        """The first streams that continue with events of unselected types. `pages` sets them at its end."""
         self.lacks_names = False
         """Whether this export of a whole store cannot carry all those names."""
         self._store = store
@@ -267,8 +270,25 @@ class Export:
                     current_versions = {each.stream_id: each.version for each in page}
                 if at_start.stream_id in current_versions:
                     await self._examine(at_start, current_versions[at_start.stream_id])
+                    if self._selection.types and len(self.cut_short) < MOST_CUT_SHORT:
+                        await self._note_if_cut_short(at_start)
                 else:
                     self.deleted.add(at_start.stream_id)
+
+    async def _note_if_cut_short(self, stream: StreamInfo) -> None:
+        """Note a stream whose next event is missing because of its type. Nothing else in the file would show that."""
+        last_exported = self._last_versions.get(stream.stream_id)
+        if last_exported is None or last_exported >= stream.version:
+            return
+        with suppress(StreamNotFound, StreamTombstoned):
+            page = await self._store.streams.read_page(
+                stream.stream_id, last_exported + 1, 1, consistency=self._consistency
+            )
+            if any(
+                each.position <= self.head and each.event_type not in self._selection.types
+                for each in page.events
+            ):
+                self.cut_short.append(stream.stream_id)
 
     async def _examine(self, before: StreamInfo, version: int) -> None:
         """Note a stream that was deleted and begun again. Raises Unavailable if a removal has cut its export short.

@@ -48,6 +48,10 @@ class LastVersions:
             bucket += key + version.to_bytes(_VERSION_BYTES)
         return None
 
+    def add(self, stream_id: str) -> bool:
+        """Note a stream, and return whether it is certain to be a new one."""
+        return self._count < STREAMS_REMEMBERED and self.swap(stream_id, 0) is None
+
     def _find(self, stream_id: str) -> tuple[bytearray, bytes, slice | None]:
         key = blake2b(stream_id.encode(), digest_size=_KEY_BYTES).digest()
         bucket = self._buckets[hash(stream_id) % _BUCKETS]

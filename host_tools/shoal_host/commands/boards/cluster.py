@@ -195,7 +195,7 @@ def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: b
         return
     from shoal_host.admin.adopt import adopt as copy_events
 
-    adopted = asyncio.run(copy_events(adopt, target))
+    adopted = asyncio.run(copy_events(adopt, target, board))
     note(
         f"{adopted.events} events of {adopted.streams} streams are in the cluster, digest {adopted.digest[:16]}"
     )

@@ -251,7 +251,7 @@ async def _write_lines(
         job = Export(store, selection, after=after)
         writer = Writer(source.header(await _start(job)), compression)
         await _read(job, lambda items: file.write(writer.encode(items)))
-        await asyncio.to_thread(file.write, writer.end(job.deleted, job.removed_meanwhile))
+        await asyncio.to_thread(file.write, writer.end(job.deleted, job.removed_meanwhile, job.cut_short))
         notes = _left_out(job) + await omissions(selection.stream_pattern, job.snapshots)
         if job.lacks_names:
             notes.append(_WITHOUT_NAMES)

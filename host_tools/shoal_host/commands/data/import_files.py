@@ -42,7 +42,7 @@ _DELETED: Final = "and may be incomplete here, so remove those that were importe
 @click.option(
     "--no-snapshot",
     is_flag=True,
-    help="Import a stream even if that leaves a gap which the store cannot record. Its aggregate is then wrong.",
+    help="Accept gaps: import a stream even if it then looks whole although it is not. Its aggregate may be wrong.",
 )
 @click.option(
     "--reuse-ids",
@@ -72,9 +72,9 @@ def import_files(
 
     Events keep their streams, ids, contents, times, order and versions, and those of one append are stored together.
     Warnings say in what the copy differs from its original. An import can be interrupted and repeated: an
-    event is skipped if its stream already has an event with the same id and content. If a stream is refused, the others
-    are still imported, and the exit code is 3. A missing --store is created with --create-store, and also if the file
-    was exported from a store of that name other than main.
+    event is skipped if its stream already has an event with the same id and content. A stream is refused if it would
+    look whole although it is not. The others are still imported, and the exit code is 3. A missing --store is created
+    with --create-store, and also if the file was exported from a store of that name other than main.
 
     With --json it prints one document: {"stored", "already_there", "left_out"}, and "removed" if the store has
     removed some of the events. Those are not stored again. "deleted_streams" names the streams that were deleted
@@ -82,8 +82,8 @@ def import_files(
     come after newer ones, and "incomplete" those that were deleted at a later version than the files have.
 
     "renumbered" names the streams whose versions differ from the file's, "unverified" those whose earlier events
-    may not be the original's, "without_beginning" those that lack their first events but look whole, and
-    "with_deleted_events" those that still have events which the original has deleted.
+    may not be the original's. With --no-snapshot, "without_beginning" names those that lack their first events but
+    look whole, and "with_deleted_events" those that still have events which the original has deleted.
     "not_kept" lists what else differs: unselected, deletes, removed_names, order or appends.
     """
 
@@ -109,7 +109,8 @@ def import_files(
     print_result(_counts(job), _summary(job), as_json=as_json)
     if job.revivals.found and job.stored and not as_json:
         click.echo(
-            "subscriptions get the returned events again, and projections need `discard_tables=True` once"
+            "subscriptions get the returned events again. A projection that has applied them stops, until it "
+            "gets `discard_tables=True` once"
         )
 
 

@@ -204,5 +204,12 @@ async def confirm(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 def _view(call: Call) -> web.StreamResponse:
-    own = {"mode": call.context.config.mode, "latest_level": LATEST_LEVEL, "version": shoal.__version__}
+    own: dict[str, object] = {
+        "mode": call.context.config.mode,
+        "latest_level": LATEST_LEVEL,
+        "version": shoal.__version__,
+    }
+    if (name := call.header("Shoal-Store")) is not None:
+        store = call.context.node.stores.get(name)
+        own |= {"history": store.history if store else "", "lineage": store.lineage if store else []}
     return call.respond(msgspec.convert(call.context.cluster.view() | own, Cluster))

@@ -86,12 +86,14 @@ class FirstEvents(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class StreamStart(msgspec.Struct, frozen=True, omit_defaults=True):
     """Only a shortened stream has `begins_at`. If that is the given version, `snapshot` may cover what was removed.
 
-    `recreated` says that the stream was deleted, and began again at the given version.
+    `recreated` says that the stream was deleted, and began again at the given version. `returned_through` is the last
+    position at which an undone delete has brought events back to the stream.
     """
 
     begins_at: int | None = None
     snapshot: event_json.SavedSnapshot | None = None
     recreated: bool = False
+    returned_through: int = 0
 
 
 class StreamStarts(msgspec.Struct, frozen=True):
@@ -122,9 +124,12 @@ async def beginnings(call: Call, query: ReadQuery) -> web.StreamResponse:
         call.access.check(first.stream_id)
     starts = [
         StreamStart(
-            begins_at, None if snapshot is None else event_json.snapshot(snapshot, call.media), recreated
+            begins_at,
+            None if snapshot is None else event_json.snapshot(snapshot, call.media),
+            recreated,
+            returned,
         )
-        for begins_at, snapshot, recreated in await call.store._starts(firsts, "local")  # noqa: SLF001 - only for exports
+        for begins_at, snapshot, recreated, returned in await call.store._starts(firsts, "local")  # noqa: SLF001 - only for exports
     ]
     return call.respond_with_data(StreamStarts(starts))
 
@@ -216,7 +221,7 @@ async def _send(call: Call, query: ExportQuery) -> web.StreamResponse:
     await write_parts(
         call.request,
         response,
-        await asyncio.to_thread(writer.end, source.deleted, source.removed_meanwhile),
+        await asyncio.to_thread(writer.end, source.deleted, source.removed_meanwhile, source.cut_short),
         call.share,
     )
     await response.write_eof()

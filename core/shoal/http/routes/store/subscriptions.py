@@ -41,7 +41,7 @@ from shoal.store.api import SubscriptionCheck
 from shoal.store.common.read_memory import charged_to
 from shoal.store.subscriptions.subscriptions import LocalSubscriptions
 from shoal.system.aiohttp_private import REQUEST_ID
-from shoal.types import Delivered, ParkedPage, Subscription, SubscriptionStats
+from shoal.types import Delivered, ParkedPage, SubscriptionStats
 
 _ONE: Final = "/subscriptions/{name}"
 _SETTLED: Final = Response(

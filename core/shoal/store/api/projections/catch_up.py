@@ -71,6 +71,8 @@ class CatchUp:
         """The position up to which the tables are complete. Events that are not selected may put it beyond `saved`."""
         self._goal: int | None = None
         self._was_undone = False
+        self._unrepeated_through = 0
+        """No event up to this position repeats one that the tables include, as long as only this call changes them."""
 
     async def run(self) -> int:
         """Return once the tables include every event that was acknowledged before, with the position reached."""
@@ -193,6 +195,9 @@ class CatchUp:
         if is_idle and batch.head <= batch.next < saved.position + PAGE:
             self._reached = batch.next
             return
+        is_doubted = batch.next > self._unrepeated_through
+        if is_doubted and await self._checks.require_no_repeat(source, saved, batch.events):
+            self._unrepeated_through = batch.head
         await self._apply(source, batch, saved, saved.as_read())
 
     async def _add_types(self) -> None:
@@ -267,7 +272,7 @@ class CatchUp:
             )
         start = self._empty._replace(history=source.history, replaces=replaces)
         if await self._apply(source, batch, start, expected, reset=True):
-            self._goal = batch.head
+            self._goal = self._unrepeated_through = batch.head
 
     async def _apply(
         self, source: Source, batch: Batch, start: Checkpoint, expected: Columns, *, reset: bool = False
@@ -294,6 +299,8 @@ class CatchUp:
         if reached is not None:
             self._discards = False
         await self._load()
+        if reached is None or self.saved.as_read() != reached.columns():
+            self._unrepeated_through = 0
         # A batch can vanish once because another worker has just discarded the tables.
         is_undone = reached is not None and self.saved == before and before.as_read() != reached.columns()
         if is_undone and self._was_undone:

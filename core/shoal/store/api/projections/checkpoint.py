@@ -93,7 +93,11 @@ class Checkpoint(NamedTuple):
 
 def checkpoint_in(row: Mapping[str, Any] | Sequence[Any]) -> tuple[str, Checkpoint]:
     """Return the name and the checkpoint in a row that `select` has found."""
-    columns = dict(row) if isinstance(row, Mapping) else dict(zip(("name", *_COLUMNS), row, strict=True))
+    found = row.items() if isinstance(row, Mapping) else zip(("name", *_COLUMNS), row, strict=True)
+    # psycopg returns text as bytes if the database has the encoding SQL_ASCII.
+    columns: dict[str, Any] = {
+        column: value.decode() if isinstance(value, bytes) else value for column, value in found
+    }
     name = columns.pop("name")
     text = columns.pop("selection")
     further = asdict(msgspec.json.decode(text, type=_Further))

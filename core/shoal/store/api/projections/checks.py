@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -15,6 +15,7 @@ from shoal.store.api.projections.checkpoint import Checkpoint
 from shoal.store.api.projections.definition import Projection
 from shoal.store.api.projections.runner import Runner
 from shoal.store.api.projections.source import Source
+from shoal.types import Event
 
 _BEGINNING = Checkpoint()
 
@@ -95,6 +96,19 @@ class Checks:
             )
             raise source.refusal(error, reason)
         return missing
+
+    async def require_no_repeat(self, source: Source, saved: Checkpoint, events: Sequence[Event]) -> bool:
+        """Raise OtherHistory if the tables may include the deleted originals of any of `events`.
+
+        Returns whether the tables have turned out to include no deleted event at all.
+        """
+        if not saved.events:
+            return True
+        if (returned := await source.first_returned(events)) is None:
+            return False
+        if max(await self._missing(source, saved, _BEGINNING)) > 0:
+            raise source.would_repeat(returned)
+        return True
 
     async def first_passed(self, saved: Checkpoint, types: tuple[str, ...]) -> str | None:
         """Describe the first event of these types that the tables have passed, if there is one."""

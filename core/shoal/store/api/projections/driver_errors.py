@@ -40,16 +40,17 @@ def needs_event_loop(error: BaseException) -> bool:
 
 def _codes(error: BaseException) -> list[str | None]:
     """Return the codes of PostgreSQL's errors. An error that its driver has raised by itself has None."""
-    return [
-        getattr(each, name)
-        for each in _causes(error)
-        for name in ("sqlstate", "pgcode")
-        if hasattr(each, name)
-    ]
+    codes: list[str | None] = []
+    for each in _causes(error):
+        codes += [getattr(each, name) for name in ("sqlstate", "pgcode") if hasattr(each, name)]
+        # pg8000 passes on the fields of the server's message, or else a text of its own.
+        if type(each).__module__.partition(".")[0] == "pg8000" and each.args:
+            codes.append(each.args[0].get("C") if isinstance(each.args[0], dict) else None)
+    return codes
 
 
-def _causes(error: BaseException | None) -> Iterator[BaseException]:
-    # Django and SQLAlchemy raise their own errors from the driver's.
-    while error is not None:
+def _causes(error: object) -> Iterator[BaseException]:
+    # Django and SQLAlchemy raise their own errors from the driver's, and peewee keeps that one in `orig`.
+    while isinstance(error, BaseException):
         yield error
-        error = error.__cause__
+        error = error.__cause__ or getattr(error, "orig", None)

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
 from shoal.errors import BeginningRemoved, EventsLost, Forbidden, InvalidRequest, OtherHistory
+from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.lost import LOST_TYPE
 from shoal.model.reads.query import items_of
 from shoal.store.api.projections.checkpoint import Checkpoint
 from shoal.store.api.projections.definition import Projection, log
 from shoal.store.api.projections.runner import Runner
+from shoal.store.common.beginnings import MOST_STREAMS, FirstEvent
 from shoal.store.common.spans import Span, one_history
 from shoal.types import MAX_VERSION, Event, EventFilter, EventsPage, Query, QueryItem
 
@@ -107,6 +109,27 @@ class Source:
         elif found is not None and found.epoch_us != saved.epoch_us:
             raise self._went_back(f"has another event at their position, {saved.position}")
 
+    async def first_returned(self, events: Sequence[Event]) -> Event | None:
+        """Return the first of the events that an undone delete may have brought back."""
+        # Versions continue after a delete, so no such event has version 0.
+        possible = [each for each in events if each.version and not each.stream_id.startswith(SYSTEM_PREFIX)]
+        stream_ids = [*dict.fromkeys(each.stream_id for each in possible)]
+        through: dict[str, int] = {}
+        while left := stream_ids[len(through) : len(through) + MOST_STREAMS]:
+            firsts = [FirstEvent(stream_id, MAX_VERSION, 0) for stream_id in left]
+            with one_history(self._span):
+                starts = await self._send(self._store._starts(firsts, None))  # noqa: SLF001 - no public call
+            through.update(zip(left, (each.returned_through for each in starts), strict=False))
+        return next((each for each in possible if each.position <= through[each.stream_id]), None)
+
+    def would_repeat(self, returned: Event) -> OtherHistory:
+        """Return the error for tables that may include the deleted original of an event."""
+        reason = (
+            f"a delete of stream {returned.stream_id!r} was undone, and its tables include deleted events, so it might "
+            f"apply them twice. {_DISCARD}"
+        )
+        return OtherHistory(self.history, self.history, self._stops(reason))
+
     def refusal(self, error: OtherHistory, reason: str) -> OtherHistory:
         """Return `error` with the reason why the tables cannot continue in the store's present history."""
         detail = self._stops(f"{reason}. {_DISCARD}")
@@ -166,6 +189,8 @@ class Source:
                 read = self._store.streams.read_events(selection, after, count, history=self.history or None)
                 page = await self._send(read)
         except OtherHistory as error:
+            if "other_store" in error.facts:  # Discarding the tables would not help.
+                raise
             reason = (
                 "the store was restored, recovered or replaced, and may lack events of its tables. They can continue "
                 "only in the restored backup of the store that they last read, if a release after 0.9 has made it"

@@ -36,13 +36,18 @@ _IS_POSTGRESQL: Final = "SELECT 1 WHERE CAST(1.6 AS INTEGER) = 2"
 """PostgreSQL rounds, whereas SQLite truncates. Unlike the type of a connection, this works through any ORM."""
 _MARK: Final = 0x73686F61
 """Each batch holds a shared advisory lock with this key and its idle limit. That blocks nobody, but others see it."""
-_END_FROZEN: Final = (
-    "SELECT pg_terminate_backend(pid) FROM pg_locks JOIN pg_stat_activity USING (pid) "  # noqa: S608 - a constant
+_FROZEN: Final = (
+    "FROM pg_locks JOIN pg_stat_activity USING (pid) "
     f"WHERE locktype = 'advisory' AND classid = {_MARK} AND objsubid = 2 AND datname = current_database() "
-    "AND usename = current_user AND wait_event IN ('ClientRead', 'ClientWrite') "
+    "AND usename = session_user AND wait_event IN ('ClientRead', 'ClientWrite') "
     "AND clock_timestamp() - state_change > CAST(objid AS BIGINT) * INTERVAL '1 millisecond'"
 )
 """PostgreSQL does not count a worker as idle if it freezes within a statement, as during `executemany`."""
+_MAY_END: Final = "SELECT 1 WHERE has_function_privilege(CAST('pg_terminate_backend' AS regproc), 'EXECUTE')"
+_THIRD_OF_STATEMENT_MS: Final = (
+    "CEIL(EXTRACT(EPOCH FROM CAST(current_setting('statement_timeout') AS INTERVAL)) * 1000 / 3)"
+)
+"""A statement may wait for two locks to change one row. Those waits must end before the session's own limit does."""
 
 _needed_idle_ms: Final[dict[str, int]] = {}
 """The raised limits of the projections whose slow batch is not applied yet. The next call may have to finish it."""
@@ -86,11 +91,11 @@ class Waits:
         self._renew_ms = 0
         if self._is_postgresql:
             execute(
-                f"SELECT set_config('lock_timeout', '{self.own_wait_ms}', true), "
+                f"SELECT {_limit_locks(self.own_wait_ms)}, "
                 f"set_config('idle_in_transaction_session_timeout', '{self._idle_ms}', true)"
             ).fetchall()
             if self._wait_ms > FIRST_WAIT_MS:  # The previous attempt has met a lock.
-                execute(_END_FROZEN).fetchall()
+                _end_frozen_workers(execute)
             yield
             return
         (row,) = execute("PRAGMA busy_timeout").fetchall()
@@ -114,7 +119,7 @@ class Waits:
     def _limit_program(self, execute: Execute, wait_ms: int) -> None:
         if self._is_postgresql:
             execute(
-                f"SELECT set_config('lock_timeout', '{self._within_deadline(wait_ms)}', true), "
+                f"SELECT {_limit_locks(self._within_deadline(wait_ms))}, "
                 f"pg_advisory_xact_lock_shared({_MARK}, {self._idle_ms})"
             ).fetchall()
 
@@ -153,3 +158,20 @@ class Waits:
             log.warning("projection %r is still waiting for a lock. %s", self._name, cause)
         self._wait_ms = min(2 * self._wait_ms, LONGEST_WAIT_MS)
         return min(max(SHORTEST_WAIT_MS, waited_ms // 2), left_ms) / 1_000
+
+
+def _limit_locks(wait_ms: int) -> str:
+    """Return the expression that limits each further wait of a transaction in PostgreSQL."""
+    limit_ms = f"CAST(LEAST({wait_ms}, NULLIF({_THIRD_OF_STATEMENT_MS}, 0)) AS BIGINT)"
+    return f"set_config('lock_timeout', CAST({limit_ms} AS TEXT), true)"
+
+
+def _end_frozen_workers(execute: Execute) -> None:
+    """End the sessions of this user's frozen workers, if the user has the right to."""
+    # After `SET ROLE`, a session can neither see nor end those of the user who has logged in.
+    execute("SELECT set_config('shoal.role', current_setting('role'), true)").fetchall()
+    execute("SELECT set_config('role', 'none', true)").fetchall()
+    # PostgreSQL checks the right to call a function even if no row is found.
+    if execute(_MAY_END).fetchall():
+        execute(f"SELECT pg_terminate_backend(pid) {_FROZEN}").fetchall()
+    execute("SELECT set_config('role', current_setting('shoal.role'), true)").fetchall()
