@@ -146,5 +146,5 @@ async def test_a_node_with_a_zeroed_page_keeps_working_and_says_so(data_dir: Pat
         assert "is damaged" in node.info()["damage"][0]
         assert not node.failed.done()
     async with opened(small(data_dir)) as node:
-        assert len(await node.store("main").streams.read("b")) == 3
+        assert len(await node.store("main").streams.read("b", allow_removed=True)) == 3
         assert (await node.verify()).problems

@@ -315,7 +315,7 @@ async def test_retention_passes_over_a_damaged_stream(data, in_snapshot):
             0,
         )
         assert await store.retention._remove_surplus(force=False) == 290
-        assert len(await store.streams.read("b")) == 10
+        assert len(await store.streams.read("b", allow_removed=True)) == 10
 
 
 async def test_dropping_the_damaged_store_ends_the_problem(data):

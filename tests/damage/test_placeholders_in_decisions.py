@@ -135,7 +135,7 @@ async def test_a_placeholder_expires_with_the_next_event_that_survived(
     async with opened(small(data_dir)) as node:
         streams = node.store("main").streams
         await streams.scavenge("s", before=time_at(before), require_snapshot=False)
-        assert (await streams.read("s"))[0].version == first
+        assert (await streams.read("s", allow_removed=True))[0].version == first
 
 
 @pytest.mark.slow

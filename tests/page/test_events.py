@@ -181,3 +181,16 @@ def test_nothing_is_appended_while_the_version_cannot_be_read(page, visit, store
     press(page, "Append")
     expect(page.get_by_role("alert")).to_have_text(["The node does not respond."] * 2)
     assert store.streams.get_version("door") == -1
+
+
+def test_a_list_that_reaches_removed_events_says_so(page, visit, store) -> None:
+    store.streams.append("till", ANY_VERSION, [NewEvent(f"paid-{number}", {}) for number in range(32)])
+    store.streams.scavenge("till", keep_versions=27, require_snapshot=False)
+    visit("events")
+    gap = page.get_by_text("retention or scavenging has removed some")
+    expect(types(page).first).to_have_text("paid-31")
+    expect(gap).to_have_count(0)
+    follow(page, "Older events")
+    expect(types(page).last).to_have_text("paid-5")
+    expect(gap).to_be_visible()
+    check_view(page, "events-gap")

@@ -79,6 +79,7 @@ class Bank:
 
 
 @pytest.mark.sampled
+@pytest.mark.filterwarnings("ignore:the snapshot of 'a' .* was kept:shoal.errors.RemovedEventsWarning")
 @pytest.mark.parametrize("seed", range(6))
 async def test_every_balance_is_right_or_the_call_raises_an_error(seed, monkeypatch):
     monkeypatch.setattr(fold, "SNAPSHOT_EVERY", 5)

@@ -144,6 +144,7 @@ class Store:
         increase: bool = False,
         time_mean: bool = False,
         consistency: Consistency | None = None,
+        allow_sample: bool = False,
     ) -> Series:
         return self._loop.call(
             self._store.series(
@@ -157,6 +158,7 @@ class Store:
                 increase=increase,
                 time_mean=time_mean,
                 consistency=consistency,
+                allow_sample=allow_sample,
             )
         )
 

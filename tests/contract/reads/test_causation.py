@@ -122,3 +122,14 @@ async def test_limits_are_reported_and_lists_are_read_in_pages(store: Store) -> 
     assert not (await causation.build_graph("1", limit=25)).truncated
     with pytest.raises(InvalidRequest):
         await causation.get_chain("24", limit=0)
+
+
+async def test_a_trace_without_a_limit_is_whole_or_raises(store: Store, monkeypatch) -> None:
+    for number in range(4):
+        await append(store, "steps", f"e{number}", f"e{number - 1}" if number else None)
+    monkeypatch.setattr("shoal.store.common.causation_walk.MAX_EVENTS", 3)
+    for trace in (store.causation.get_chain, store.causation.build_graph):
+        with pytest.raises(InvalidRequest, match="pass a limit"):
+            await trace("e3")
+        assert (await trace("e3", limit=10_000)).truncated
+    assert ids((await store.causation.get_chain("e2")).events) == ["e0", "e1", "e2"]

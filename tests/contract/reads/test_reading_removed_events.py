@@ -152,6 +152,23 @@ async def test_a_tail_raises_from_inside_the_gap_but_not_from_the_beginning(till
         assert await stored(tail) == [*range(21, 31)]
 
 
+async def test_a_count_beyond_all_events_and_a_start_beyond_the_end_are_no_gap(till):
+    assert len(await till.read("till", 0, 2**31 - 1)) == 10
+    assert len(await till.read("till", 2**31, 2**31 - 1, "backward")) == 10
+    assert await till.read("till", 30) == []
+
+
+async def test_retention_that_removes_its_own_records_disturbs_no_reader(store):
+    await append(store, "till", 3)
+    await store.subscriptions.create("all", None, "late")
+    for keep_versions in (2, 1):
+        await store.streams.scavenge("till", keep_versions=keep_versions, require_snapshot=False, force=True)
+    await keep(store, "$retention", 1)
+    assert await store.streams.read_all(after=3) == []
+    with pytest.raises(BeginningRemoved):
+        await store.streams.read_events(EventFilter(system=True), 3, None)
+
+
 async def test_a_counted_read_accepts_an_old_gap_on_a_later_page_but_no_new_one(store, monkeypatch):
     await append(store, "hall", 30, "entered")
     await append(store, "till", 30)

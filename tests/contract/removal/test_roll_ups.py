@@ -89,7 +89,7 @@ async def test_old_roll_ups_are_removed_by_whole_intervals_and_no_events_with_th
     every = await store.streams.scavenge_matching("*", before=LATER_US, roll_ups=True)
     assert [each.roll_ups for each in every.streams] == [25, 55]
     assert (await store.streams.list_page()).streams == [StreamInfo("a", 59), StreamInfo("b", 59)]
-    assert len(await store.streams.read("a")) == 5
+    assert len(await store.streams.read("a", allow_removed=True)) == 5
 
 
 @pytest.mark.parametrize(

@@ -60,8 +60,20 @@ async def test_the_oldest_events_are_removed_and_versions_and_positions_are_kept
     assert (page.version, page.next) == (9, None)
     assert await ten.streams.get_version("s") == 9
     assert [event.version for event in await ten.streams.read("s", None, 100, "backward")] == [9, 8, 7, 6]
-    assert [event.position for event in await ten.streams.read_all()] == [1, 8, 9, 10, 11, 12]
-    assert [event.position for event in await ten.streams.read_by_tags(["t"])] == [8, 9, 10, 11]
+    assert [event.position for event in await ten.streams.read_all(allow_removed=True)] == [
+        1,
+        8,
+        9,
+        10,
+        11,
+        12,
+    ]
+    assert [event.position for event in await ten.streams.read_by_tags(["t"], allow_removed=True)] == [
+        8,
+        9,
+        10,
+        11,
+    ]
     assert (await ten.streams.read_events(EventFilter(), 0)).head == 12
     with pytest.raises(NotFound):
         await ten.streams.read_event("s", 5)
@@ -75,7 +87,7 @@ async def test_the_oldest_events_are_removed_and_versions_and_positions_are_kept
 
 async def test_the_last_event_always_stays(ten):
     assert (await cut(ten, 1_000)).first_version == 9
-    assert [event.version for event in await ten.streams.read("s")] == [9]
+    assert [event.version for event in await ten.streams.read("s", allow_removed=True)] == [9]
     assert (await cut(ten, 1_000)).events == 0
 
 
@@ -172,7 +184,7 @@ async def test_read_until_is_refused_if_it_needs_removed_events(ten):
         with pytest.raises(BeginningRemoved) as refused:
             await ten.streams.read_until("s", *arguments)
         assert refused.value.first_version == 6
-    assert len(await ten.streams.read("s", until=now)) == 4
+    assert len(await ten.streams.read("s", until=now, allow_removed=True)) == 4
     assert [event.version for event in await ten.streams.read_until("s", now, 2, "backward")] == [9, 8]
     assert await ten.streams.version_at("s", now) == 9
 

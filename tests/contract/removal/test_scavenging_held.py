@@ -26,7 +26,7 @@ async def cut(store, before: int = 9, **more):
 async def losses(store):
     if not await store.streams.exists("$retention"):
         return []
-    return [event.data for event in await store.streams.read("$retention")]
+    return [event.data for event in await store.streams.read("$retention", allow_removed=True)]
 
 
 async def test_unsettled_events_stay(store):

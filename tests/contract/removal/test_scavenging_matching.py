@@ -29,7 +29,7 @@ async def test_events_before_the_timestamp_are_removed_and_events_at_it_are_kept
     arguments = {"before": BEGAN_US + 2 * HOUR_US, "require_snapshot": False}
     assert (await store.streams.scavenge("s", dry_run=True, **arguments)).first_version == 2
     assert (await store.streams.scavenge("s", **arguments)).events == 2
-    assert [event.version for event in await store.streams.read("s")] == [2, 3, 4]
+    assert [event.version for event in await store.streams.read("s", allow_removed=True)] == [2, 3, 4]
     assert (await store.streams.scavenge("s", **arguments)).events == 0
     everything = await store.streams.scavenge("s", before="2100-01-01T00:00:00Z", require_snapshot=False)
     assert everything.first_version == 4
@@ -56,7 +56,7 @@ async def test_only_streams_that_match_the_pattern_are_scavenged(store):
     done = await store.streams.scavenge_matching("board-*", **arguments)
     assert summary(done.streams) == summary(planned.streams) == [(f"board-{n}", 3, 3) for n in range(4)]
     assert (done.next, done.uncovered) == (None, [])
-    assert [event.version for event in await store.streams.read("board-3")] == [3, 4]
+    assert [event.version for event in await store.streams.read("board-3", allow_removed=True)] == [3, 4]
     assert len(await store.streams.read("log")) == 5
     assert (await store.streams.scavenge_matching("board-*", **arguments)).streams == []
 

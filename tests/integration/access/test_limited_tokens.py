@@ -296,11 +296,6 @@ async def test_a_token_for_two_patterns_reads_and_follows_both(tmp_path: Path) -
                 await anext(store.streams.tail(EventFilter(stream_pattern="*"), 0))
 
 
-async def test_only_a_token_for_all_streams_learns_of_removals_from_a_query(guarded: Guarded) -> None:
-    assert (await guarded.call("all", "POST", "/v1/query", {"items": [{}]})).json["removed_through"] >= 0
-    assert "removed_through" not in (await guarded.call("pub", "POST", "/v1/query", {"items": [{}]})).json
-
-
 async def test_a_token_learns_the_beginnings_of_its_own_streams_only(guarded: Guarded) -> None:
     for names, status in ((["pub-1", "log"], 200), (["pub-1", "secret"], 403)):
         body = {"streams": [{"stream_id": name, "version": 1, "through": 9} for name in names]}

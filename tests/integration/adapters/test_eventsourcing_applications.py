@@ -302,6 +302,24 @@ def test_removed_events_are_reported_unless_a_snapshot_covers_them(either):
             app.repository.get(freezer.id, version=1)
 
 
+def test_a_follower_does_not_pass_removed_events_of_its_leader(either):
+    with Freezers() as app, app.factory.datastore.use() as store:
+        store.streams.append("other", -1, [NewEvent("e", {})] * 2)
+        freezer = saved_freezer(app, [1, 2, 3])
+        store.streams.scavenge("other", keep_versions=1, require_snapshot=False)
+        assert len(app.recorder.select_notifications(None, 10)) == 4
+        store.streams.scavenge(f"Freezers:{freezer.id}", before_version=2, require_snapshot=False)
+        for start in (None, 4):
+            with pytest.raises(DataError, match="continue after position 4"):
+                app.recorder.select_notifications(start, 10)
+        for after in (None, 3):
+            with pytest.raises(DataError, match="removed"), app.recorder.subscribe(after) as subscription:
+                next(subscription)
+        assert [each.id for each in app.recorder.select_notifications(5, 10)] == [5, 6]
+        with app.recorder.subscribe(4) as subscription:
+            assert next(subscription).id == 5
+
+
 @pytest.mark.parametrize("stop", [None, 2])
 def test_a_follower_that_is_ahead_of_the_store_is_reported_once(either, caplog, stop):
     with Freezers() as app, Audit(env={"PERSISTENCE_MODULE": "eventsourcing.popo"}) as audit:

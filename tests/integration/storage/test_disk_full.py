@@ -136,7 +136,7 @@ async def test_events_removed_from_under_a_subscription_are_recorded_on_a_full_d
             await store.streams.append("$retention", ANY_VERSION, events(1))
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
-        assert len(await store.streams.read("s")) == 1
+        assert len(await store.streams.read("s", allow_removed=True)) == 1
         (loss,) = await store.streams.read("$retention")
         assert (loss.data["first_version"], loss.data["last_version"]) == (0, stored - 2)
 

@@ -117,7 +117,7 @@ async def test_events_are_removed_by_age_once_the_clock_is_trusted(tmp_path: Pat
             clock.advance(DAY_MS)
         await until_first(node, 20)
         await evaluations(node)
-        assert len(await store.streams.read("s")) == 20
+        assert len(await store.streams.read("s", allow_removed=True)) == 20
 
 
 async def test_age_is_counted_from_the_corrected_time(tmp_path: Path) -> None:
@@ -131,7 +131,7 @@ async def test_age_is_counted_from_the_corrected_time(tmp_path: Path) -> None:
         clock.advance(STEADY_MS)
         await until_first(node, 5)
         await evaluations(node)
-        assert len(await store.streams.read("s")) == 15
+        assert len(await store.streams.read("s", allow_removed=True)) == 15
 
 
 async def test_events_still_age_after_the_clock_was_far_ahead(tmp_path: Path) -> None:
@@ -148,7 +148,7 @@ async def test_events_still_age_after_the_clock_was_far_ahead(tmp_path: Path) ->
         assert (await store.retention.get("s")).events == 0
         await store.retention.set("s", max_age_ms=DAY_MS)
         await evaluations(node)
-        assert len(await store.streams.read("s")) == 1
+        assert len(await store.streams.read("s", allow_removed=True)) == 1
 
 
 async def test_a_node_that_is_off_for_longer_than_the_age_limit_keeps_its_totals(tmp_path: Path) -> None:
@@ -180,7 +180,7 @@ async def test_a_stalled_subscription_holds_events_only_up_to_its_hold_limit(
         await store.retention.set("s", max_count=1)
         await until_first(node, 20)
         await evaluations(node)
-        assert len(await store.streams.read("s")) == 11
+        assert len(await store.streams.read("s", allow_removed=True)) == 11
         assert [event.data for event in await store.streams.read("$retention")] == [
             {"subscription": "mail", "stream_id": "s", "first_version": 0, "last_version": 19}
         ]
@@ -238,4 +238,4 @@ async def test_the_record_of_losses_can_have_a_limit_too(tmp_path: Path) -> None
         plan = await store.retention.set("$retention", max_count=2)
         assert (plan.streams, plan.events) == (1, 6)
         await until_first(node, 6, "$retention")
-        assert len(await store.streams.read("$retention")) == 2
+        assert len(await store.streams.read("$retention", allow_removed=True)) == 2

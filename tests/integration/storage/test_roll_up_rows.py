@@ -141,10 +141,10 @@ async def test_a_command_that_was_prepared_from_other_rows_changes_nothing(
             )
         else:
             await store.retention.remove("rolls")
-        before = await stored(store), await store.streams.read("a")
+        before = await stored(store), await store.streams.read("a", allow_removed=True)
         with pytest.raises(Outdated):
             await submit(store, command)
-        assert (await stored(store), await store.streams.read("a")) == before
+        assert (await stored(store), await store.streams.read("a", allow_removed=True)) == before
 
 
 async def test_only_a_cut_that_says_so_may_bypass_the_roll_ups_of_a_policy(tmp_path: Path) -> None:
@@ -155,7 +155,7 @@ async def test_only_a_cut_that_says_so_may_bypass_the_roll_ups_of_a_policy(tmp_p
         async def cut(kind: type[CutStream], name: str = "a") -> None:
             command = await prepare(store, name, [])
             await submit(store, kind("main", name, command.before_version, command.removed))
-            assert len(await store.streams.read(name)) == 1
+            assert len(await store.streams.read(name, allow_removed=True)) == 1
 
         await submit(store, retention_command("main", policy, HOUR_MS))
         await submit(store, retention_command("main", policy))  # as a client of an earlier release sets it

@@ -283,7 +283,7 @@ class _Years:
     async def grow_old(self) -> None:
         await self.consume()
         await self.do(self.main.retention.enforce(), removes=True)
-        assert len(await self.main.streams.read("logs")) == 10
+        assert len(await self.main.streams.read("logs", allow_removed=True)) == 10
         await self.work(20, "reborn", "trimmed")
 
     async def end(self) -> None:

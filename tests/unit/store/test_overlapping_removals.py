@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from shoal.errors import ConditionFailed, ShoalError
+from shoal.errors import BeginningRemoved, ConditionFailed, ShoalError
 from shoal.model.machine.commands import Append, CutStream, ProposedEvent, Write
 from shoal.model.machine.removed_positions import Removed
 from shoal.raft.log import Kind
@@ -225,15 +225,44 @@ async def test_a_tail_skips_no_event_that_stays_readable(stream_id: str | None, 
             store = await filled(committed)
             left = interrupt(store, moment, steps)
             got = []
-            async with store.streams.tail(EventFilter(["e"]), 0, stream_id=stream_id) as tail:
+            async with store.streams.tail(EventFilter(["e"]), 0, stream_id, allow_removed=True) as tail:
                 while not isinstance(item := await anext(tail), CaughtUp):
                     got.append(item.position)
             if left:
                 break
-            readable = await store.streams.read_by_event_types(["e"], None)
+            readable = await store.streams.read_by_event_types(["e"], None, allow_removed=True)
             due = {each.position for each in readable if each.position <= item.position}
             assert due <= {*got}, f"{change} at moment {moment}"
             assert got == sorted({*got})
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("committed", [EVENTS, 3, 0])
+@pytest.mark.parametrize("stream_id", [None, "s"])
+async def test_a_tail_that_continues_misses_no_event_without_raising(stream_id, committed) -> None:
+    endings = set()
+    for change, steps in CHANGES.items():
+        if delete in steps or erase in steps:
+            continue
+        for moment in count():
+            store = await filled(committed)
+            left = interrupt(store, moment, steps)
+            got = []
+            try:
+                async with store.streams.tail(EventFilter(["e"]), 1, stream_id) as tail:
+                    while not isinstance(item := await anext(tail), CaughtUp):
+                        got.append(item.position)
+            except BeginningRemoved:
+                endings.add("raised")
+                assert change not in {"a cut", "a committed cut"}, "only the first event was removed"
+                assert got == [*range(2, 2 + len(got))], f"{change} at moment {moment}"
+            else:
+                endings.add("whole")
+                assert got == [*range(2, EVENTS + 1)], f"{change} at moment {moment}"
+            if left:
+                break
+    assert "whole" in endings
+    assert "raised" in endings or not committed
 
 
 async def test_a_removed_match_refuses_an_append_although_a_later_match_is_deleted_meanwhile() -> None:

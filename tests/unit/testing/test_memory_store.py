@@ -37,7 +37,7 @@ async def append(store: MemoryStore, count: int = 1) -> None:
 
 
 async def versions(store: MemoryStore) -> list[int]:
-    return [event.version for event in await store.streams.read("a")]
+    return [event.version for event in await store.streams.read("a", allow_removed=True)]
 
 
 async def leased(store: MemoryStore, **options):

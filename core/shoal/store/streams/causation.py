@@ -40,7 +40,7 @@ from shoal.store.common.ports import Relation, Scope
 from shoal.store.common.read_limiter import ReadLimiter
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.series.scans import scan_view
-from shoal.types import DEFAULT_COUNT, MAX_VERSION, Consistency, Event, EventFilter
+from shoal.types import DEFAULT_COUNT, MAX_VERSION, Consistency, DefaultCount, Event, EventFilter
 
 T = TypeVar("T")
 Page = tuple[list[Event], int | None]
@@ -156,7 +156,8 @@ class LocalCausation(Causation):
             check_stream_id(stream_id, self._limits, "stream")
 
     def _walk(self, limit: int) -> Callable[[Lookups], Walk]:
-        check_range("limit", limit, 1, MAX_VERSION)
+        if not isinstance(limit, DefaultCount):
+            check_range("limit", limit, 1, MAX_VERSION)
         return partial(Walk, limit=limit, max_bytes=self._limits.page_bytes)
 
     def _page(self, lookups: Lookups, relation: Relation, low: int, high: int, count: int) -> Page:

@@ -297,11 +297,40 @@ def test_an_erasure_says_that_there_was_no_such_stream(shoal: Shell) -> None:
     assert shoal("delete", "count-1", "--hard", "--yes").stdout == "deleted count-1 permanently\n"
 
 
+def test_a_pipe_gets_everything_and_a_terminal_the_first_events(shoal: Shell, monkeypatch) -> None:
+    shoal("append", "long", "counted", "-", stdin="1\n" * 1_101)
+    for arguments, count in ((("read", "long"), 1_101), (("query",), 1_108)):
+        assert len(shoal(*arguments).stdout.splitlines()) == len(shoal.json(*arguments)["events"]) == count
+        assert not shoal(*arguments).stderr
+    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
+    assert "there is more: --from 100\n" in shoal("read", "long", "--json").stderr
+    assert "more" not in shoal("read", "long", "--json", "--from", "1001").stderr
+    assert "there may be more: --after 100\n" in shoal("query", "--json").stderr
+    assert len(shoal.json("query")["events"]) == 100
+
+
+def test_a_query_and_a_tail_show_what_there_is_and_mark_the_gap(shoal: Shell) -> None:
+    shoal("snapshot", "save", "count-1")
+    shoal("scavenge", "count-1", "--before-version", "3", "--yes")
+    for arguments in (("query",), ("query", "--after", "1"), ("tail", "--after", "1", "--count", "4")):
+        result = shoal(*arguments)
+        assert len(result.stdout.splitlines()) == 4
+        assert result.stderr.count("up to position 3 may be missing") == 1
+    assert shoal.json("query")["removed_through"] == 3
+    assert shoal.json("read", "count-1")["begins_at"] == 3
+    assert not shoal("query", "--after", "3").stderr
+    assert not shoal("query", "--type", "started").stderr
+
+
+def test_a_trace_into_a_pipe_is_whole_or_fails(shoal: Shell, monkeypatch) -> None:
+    shoal("append", "order", "step", "-", "--metadata", '{"correlation_id": "c"}', stdin="1\n2\n3\n")
+    assert len(shoal.json("trace", "c")["nodes"]) == 3
+    monkeypatch.setattr("shoal_host.commands.events.trace.MAX_EVENTS", 2)
+    assert "pass --count 2" in shoal("trace", "c", "--json", code=1).stderr
+    assert shoal.json("trace", "c", "--count", "2")["truncated"]
+
+
 def test_json_that_was_cut_short_says_so_on_stderr(shoal: Shell) -> None:
-    shoal("append", "long", "counted", "-", stdin="1\n" * 101)
-    assert shoal("read", "long", "--json").stderr == "there is more: --from 100\n"
-    assert not shoal("read", "long", "--json", "--from", "1").stderr
-    assert shoal("query", "--json").stderr == "there may be more: --after 100\n"
     assert shoal("streams", "--json", "--count", "1").stderr == "there are more: --after count-1\n"
     assert not shoal("streams", "--count", "3").stderr
     shoal("append", "order", "step", "-", "--metadata", '{"correlation_id": "c"}', stdin="1\n2\n")

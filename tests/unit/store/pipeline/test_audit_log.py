@@ -80,7 +80,7 @@ async def test_removed_roll_ups_are_logged_but_not_the_work_of_retention(store, 
     await store.retention.set("a", max_count=1, roll_up_ms=3_600_000)
     logged()
     await store.retention.enforce()
-    assert (len(await store.streams.read("a")), logged()) == (1, [])
+    assert (len(await store.streams.read("a", allow_removed=True)), logged()) == (1, [])
     await store.streams.scavenge("a", before="2021-01-01T00:00:00Z", roll_ups=True, dry_run=True)
     await store.streams.scavenge("a", before="2021-01-01T00:00:00Z", roll_ups=True)
     assert logged() == ["scavenged stream 'a', removing 2 roll-ups"]
