@@ -54,7 +54,7 @@ async def beginnings(store: Store, selection: EventFilter) -> dict[str, tuple[in
     await export.start()
     items = [item async for page in export.pages() for item in page]
     events = [each for each in items if not isinstance(each, Beginning)]
-    assert events == (await store.streams.read_events(selection, count=None)).events
+    assert events == (await store.streams.read_events(selection, count=None, allow_removed=True)).events
     found = {}
     for at, item in enumerate(items):
         if isinstance(item, Beginning):

@@ -35,7 +35,7 @@ async def imported(store, *items, header=WHOLE, **options):
 
 
 async def places(store, **selection):
-    page = await store.streams.read_events(EventFilter(**selection), count=None)
+    page = await store.streams.read_events(EventFilter(**selection), count=None, allow_removed=True)
     return [(each.stream_id, each.version) for each in page.events]
 
 
@@ -132,7 +132,7 @@ async def test_a_repeated_import_stops_no_reader_that_has_passed_the_removed_eve
     items = (Beginning("s", 5), event("s", 5))
     await imported(store, *items, header=header)
     query = Query((QueryItem(("t",)),))
-    first = await store.streams.query(query)
+    first = await store.streams.query(query, allow_removed=True)
     await store.streams.append("other", NO_STREAM, [NewEvent("t", {})] * 2)
     assert (await imported(store, *items, header=header)).stored == 0
     later = await store.streams.query(query, first.head)

@@ -87,11 +87,11 @@ def batches_of(reader: Reader, most_events: int) -> Iterator[list[Line]]:
     """Yield the batches of a file. Each stream that it has from a later version than 0 gets a `Beginning` here."""
     batches = Batches(most_events)
     is_archive = reader.header.kind == "archive"
-    recreated_from = reader.header.origin.get("recreated_from", 0)
     origin = reader.header.origin
+    recreated_from = origin.get("recreated_from", 0)
     # A salvage's file has single events, whose versions may be guesses.
     seen = None if is_archive or origin.get("salvage") else LastVersions()
-    is_selection = reader.header.selects_within_streams or "after" in origin
+    is_selection = reader.header.may_lack_beginnings
     stream_id = None
     size = reader.size
     for item in reader:

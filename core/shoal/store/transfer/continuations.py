@@ -107,6 +107,21 @@ async def fit_of_recreated(streams: Streams, first: Event, *, reuse_ids: bool) -
     )
 
 
+async def why_too_late(streams: Streams, first: Event) -> str | None:
+    """Return why a stream that the file has from version 0 must not follow what the store has of it, or None."""
+    page = await _first_page(streams, first.stream_id)
+    if page is None:
+        return None
+    oldest = page.events[0]
+    if oldest.version == 0 or oldest.clock_us < first.clock_us or await _fate_of(streams, first) != "unknown":
+        return None
+    return (
+        f"the store has it from version {oldest.version}, and the file's older events would come after the newer "
+        "ones, so its aggregate would be wrong. Import into another store, oldest file first, or pass --no-snapshot "
+        "to import the events anyway"
+    )
+
+
 async def fit_unread(streams: Streams, beginning: Beginning) -> Fit:
     """Examine a stream that the token may not read, by its version alone."""
     version = await _version_of(streams, beginning.stream_id)

@@ -87,6 +87,11 @@ class Header(msgspec.Struct, frozen=True, tag_field="shoal", tag="header"):
         """Whether the file may lack events in the middle or at the end of a stream."""
         return not {"since", "until", "types"}.isdisjoint(self.origin)
 
+    @property
+    def may_lack_beginnings(self) -> bool:
+        """Whether the file may lack the first events of any stream, although the original had them."""
+        return self.selects_within_streams or "after" in self.origin
+
 
 class Beginning(msgspec.Struct, frozen=True):
     """A record in an export file which says that a stream's events before `version` were removed.
@@ -208,7 +213,7 @@ class Writer:
         """Return the file's final bytes, which include the end line.
 
         Without them, readers refuse the file as truncated. `removed` has the names that must be added to those of the
-        header, and is None if they are too many. `cut_short` has the streams whose last events are of other types.
+        header, and is None if they are too many. `cut_short` has the streams whose last events were not selected.
         """
         deleted = deleted or DeletedStreams()
         self._add_line(_End(self.events, deleted.names, deleted.unnamed, removed, [*cut_short]))

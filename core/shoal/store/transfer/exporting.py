@@ -84,7 +84,7 @@ class Export:
         self.removed_meanwhile: RemovedNames | None = NO_NAMES
         """Those that were added during the export, or None if they are too many. `pages` sets them at its end."""
         self.cut_short: list[str] = []
-        """The first streams that continue with events of unselected types. `pages` sets them at its end."""
+        """The first streams whose last events the selection has left out. `pages` sets them at its end."""
         self.lacks_names = False
         """Whether this export of a whole store cannot carry all those names."""
         self._store = store
@@ -270,13 +270,16 @@ class Export:
                     current_versions = {each.stream_id: each.version for each in page}
                 if at_start.stream_id in current_versions:
                     await self._examine(at_start, current_versions[at_start.stream_id])
-                    if self._selection.types and len(self.cut_short) < MOST_CUT_SHORT:
+                    if not self._whole_streams and len(self.cut_short) < MOST_CUT_SHORT:
                         await self._note_if_cut_short(at_start)
                 else:
                     self.deleted.add(at_start.stream_id)
 
     async def _note_if_cut_short(self, stream: StreamInfo) -> None:
-        """Note a stream whose next event is missing because of its type. Nothing else in the file would show that."""
+        """Note a stream whose last events were not selected. Nothing else in the file would show that.
+
+        A stream that continues only after `until` or `head` is whole as of then.
+        """
         last_exported = self._last_versions.get(stream.stream_id)
         if last_exported is None or last_exported >= stream.version:
             return
@@ -284,8 +287,10 @@ class Export:
             page = await self._store.streams.read_page(
                 stream.stream_id, last_exported + 1, 1, consistency=self._consistency
             )
+            until = self._selection.until
             if any(
-                each.position <= self.head and each.event_type not in self._selection.types
+                each.position <= self.head
+                and (until is None or each.clock_us <= parse_timestamp(until, "until"))
                 for each in page.events
             ):
                 self.cut_short.append(stream.stream_id)

@@ -26,5 +26,5 @@ def gaps_in(reader: Reader, most_streams: int) -> dict[str, str]:
                 found.setdefault(item.stream_id, f"{reason}, {_ADVICE}")
     for stream_id in reader.cut_short:
         if len(found) < most_streams:
-            found.setdefault(stream_id, f"the file lacks its last events, which have other types, {_ADVICE}")
+            found.setdefault(stream_id, f"the selection has left out its last events, {_ADVICE}")
     return found

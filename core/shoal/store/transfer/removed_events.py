@@ -12,8 +12,6 @@ from shoal.store.transfer.export_file import Header, RemovedNames
 from shoal.store.transfer.target import Target
 from shoal.types import MAX_VERSION
 
-_WITHIN_STREAMS: Final = frozenset({"after", "since", "until", "types"})
-"""The fields of a header's origin that say that the file may lack the first events of any stream."""
 _REPEATED_NAMES: Final = 100
 """How many of a file's types, and of its tags, go with each batch that marks a beginning.
 
@@ -28,12 +26,11 @@ def removals_of(lines: Sequence[Line], header: Header, names: RemovedNames | Non
     """
     if header.origin.get("salvage"):  # Such a file has single events, whose versions may be guesses.
         return Removals()
-    may_lack_first = not _WITHIN_STREAMS.isdisjoint(header.origin)
     beginnings: dict[str, OriginalVersion] = {}
     types: set[str] = set()
     for event, _, beginning in {line.event.stream_id: line for line in reversed(lines)}.values():
         if event.version > 0:
-            shortened = may_lack_first if beginning is None else not beginning.recreated
+            shortened = header.may_lack_beginnings if beginning is None else not beginning.recreated
             beginnings[event.stream_id] = OriginalVersion(min(event.version, MAX_VERSION), shortened)
             if shortened:
                 types.add(event.event_type)
