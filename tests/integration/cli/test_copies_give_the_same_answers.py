@@ -67,8 +67,12 @@ async def by_type(trial):
     return await trial.load(await trial.export("--type", "booked", "--type", "redeemed", "--type", "lent"))
 
 
+async def by_type_with_gaps(trial):
+    return await trial.load(await trial.export("--type", "booked"), "--no-snapshot")
+
+
 async def since_a_time(trial):
-    events = await trial.source.store.streams.read_all(count=None)
+    events = await trial.source.store.streams.read_all(count=None, allow_removed=True)
     return await trial.load(await trial.export("--since", trial.past.random.choice(events).timestamp))
 
 
@@ -207,7 +211,7 @@ WAYS = (
         adopted,
     ),
     *(by_pattern, by_type, since_a_time, after_a_position, increments, skipped_increment, later_over_earlier),
-    *(archives_and_export, after_a_restore, after_a_fork, undoing_a_delete),
+    *(by_type_with_gaps, archives_and_export, after_a_restore, after_a_fork, undoing_a_delete),
     *(without_an_admin, by_a_reader_of_some_streams, into_upgraded_data, restored),
 )
 

@@ -44,7 +44,8 @@ async def transfer(board: Board, *streams: str) -> None:
 
 
 async def has_removed(board: Board, tag: str) -> bool:
-    return bool((await board.store.streams.query(Query((QueryItem(tags=(tag,)),)))).removed_through)
+    page = await board.store.streams.query(Query((QueryItem(tags=(tag,)),)), allow_removed=True)
+    return bool(page.removed_through)
 
 
 async def test_a_faithful_copy_causes_no_warning(old, new, file):
@@ -78,7 +79,8 @@ async def test_events_that_change_places_within_a_stream_are_noticed(old, new, t
     await old.add("s", *(NewEvent(kind, 1) for kind in "abab"))
     await old.shoal("export", tmp_path / "a.jsonl", "--type", "a")
     await old.shoal("export", tmp_path / "all.jsonl")
-    assert await differences(new, tmp_path / "a.jsonl") == {"not_kept": ["unselected"], "renumbered": ["s"]}
+    said = await differences(new, tmp_path / "a.jsonl", "--no-snapshot")
+    assert said == {"not_kept": ["unselected"], "renumbered": ["s"]}
     assert await differences(new, tmp_path / "all.jsonl") == {"not_kept": ["order"], "renumbered": ["s"]}
 
 
@@ -94,7 +96,8 @@ async def test_a_selection_tells_a_recreated_stream_from_one_whose_beginning_it_
     assert await new.store.aggregate("again") == await old.store.aggregate("again")
     with pytest.raises(BeginningRemoved):
         await new.store.aggregate("partial")
-    assert (await new.store.streams.query(Query((QueryItem(("t",)),)))).removed_through
+    with pytest.raises(BeginningRemoved):
+        await new.store.streams.query(Query((QueryItem(("t",)),)))
 
 
 @pytest.mark.parametrize("option", [(), ("--after", "2")])
@@ -108,8 +111,9 @@ async def test_a_stream_that_began_again_since_the_last_copy_is_named_and_the_ad
     await old.count_to("s", 3)
     later = tmp_path / "later.jsonl"
     await old.shoal("export", later, *option)
-    assert "Delete them, and repeat the import with --reuse-ids: s\n" in await new.shoal("import", later)
-    assert (await differences(new, later))["with_deleted_events"] == ["s"]
+    said = await new.shoal("import", later, "--no-snapshot")
+    assert "Delete them, and repeat the import with --reuse-ids: s\n" in said
+    assert (await differences(new, later, "--no-snapshot"))["with_deleted_events"] == ["s"]
     await new.shoal("delete", "s", "--yes")
     await new.shoal("import", later, "--reuse-ids")
     assert (await new.store.aggregate("s")).state == (await old.store.aggregate("s")).state
@@ -292,9 +296,8 @@ async def test_only_tokens_for_all_streams_export_names_and_only_their_admins_st
         assert '"limited_token":true' in (tmp_path / "limited.jsonl").read_text()
         for token in ("admin", "append", "limited"):
             await store.ask("PUT", f"/v1/stores/{token}")
-            said = json.loads(
-                await shoal(token, "import", tmp_path / "read.jsonl", "--store", token, "--json")
-            )
+            options = ("--store", token, "--json", *(() if token == "admin" else ("--no-snapshot",)))
+            said = json.loads(await shoal(token, "import", tmp_path / "read.jsonl", *options))
             async with connect(node.url, token=texts["admin"], store=token) as copy:
                 found = (
                     (await copy.streams.read_page("s")).begins_at,

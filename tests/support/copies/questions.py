@@ -42,9 +42,8 @@ async def ask(store: Store, past: Past) -> Answers:
         except ShoalError as error:
             answers[question, subject] = Refused(error.code)
 
-    events = [
-        each for each in await store.streams.read_all(count=None) if each.event_type != PROBE.event_type
-    ]
+    kept = await store.streams.read_all(count=None, allow_removed=True)
+    events = [each for each in kept if each.event_type != PROBE.event_type]
     answers["order", "all"] = [each.event_id for each in events]
     answers["appends", "all"] = [
         {each.event_id for each in append} for _, append in groupby(events, lambda each: each.epoch_us)

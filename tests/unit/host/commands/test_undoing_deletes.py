@@ -88,7 +88,7 @@ def test_older_events_and_a_shortened_beginning_are_not_taken_for_newer_events(s
 def test_a_repeated_import_warns_again_of_newer_events(shoal: Shell) -> None:
     shoal("delete", "order")
     shoal("append", "order", "t", "5")
-    assert "projections need" in shoal("import", "part.jsonl", "--reuse-ids").stdout
+    assert "`discard_tables=True` once" in shoal("import", "part.jsonl", "--reuse-ids").stdout
     assert warned(shoal, "old.jsonl") == warned(shoal, "old.jsonl") == {"with_newer_events": ["order"]}
 
 
