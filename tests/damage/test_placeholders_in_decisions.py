@@ -6,6 +6,7 @@ import asyncio
 import csv
 import json
 from functools import partial
+from io import BytesIO
 from pathlib import Path
 
 import pytest
@@ -22,6 +23,7 @@ from shoal.adapters.eventsourcing.layout import Layout
 from shoal.adapters.eventsourcing.recorders import ShoalProcessRecorder
 from shoal.errors import ConditionFailed, EventsLost, WrongExpectedVersion
 from shoal.store.api import Store
+from shoal.store.transfer.export_file import Header, Reader, Writer
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, Condition, NewEvent, Query, QueryItem, StreamWrite
 from shoal_host.group import main
@@ -152,7 +154,7 @@ async def test_archives_and_backups_keep_placeholders(data_dir: Path, tmp_path: 
 
 
 @pytest.mark.slow
-async def test_an_export_shows_the_gaps_and_an_import_stops_at_them(tmp_path: Path) -> None:
+async def test_an_export_shows_the_gaps_and_an_import_refuses_their_streams(tmp_path: Path) -> None:
     file = tmp_path / "all.jsonl"
     async with running_node(
         await with_gaps(tmp_path / "data", [*GAP, ("$lost", None), ("whole", ONE)])
@@ -169,7 +171,12 @@ async def test_an_export_shows_the_gaps_and_an_import_stops_at_them(tmp_path: Pa
         refused = await command("import", str(file), "--url", node.url, code=3)
         assert "refused stream 's', line 5: version 3 is a placeholder" in refused.stderr
         assert "refused stream '$lost'" in refused.stderr
-        assert (await other.streams.get_version("s"), await other.streams.get_version("whole")) == (2, 0)
+        assert (await other.streams.get_version("s"), await other.streams.get_version("whole")) == (-1, 0)
+        items = [*Reader(BytesIO(await asyncio.to_thread(file.read_bytes)))]
+        unannounced = Writer(Header(), None)
+        await asyncio.to_thread(file.write_bytes, unannounced.encode(items) + unannounced.end())
+        await command("import", str(file), "--url", node.url, code=3)
+        assert await other.streams.get_version("s") == 2
         forced = await command("import", str(file), "--no-snapshot", "--url", node.url)
         assert "2 of the events are placeholders" in forced.stderr
         assert await marks(other) == [False] * len(GAP)

@@ -78,7 +78,9 @@ async def test_a_token_that_may_not_add_the_node_copies_nothing(alone, cluster, 
     admin = await tokens.add(tokens.place(leader), "admin")
     weak = await tokens.add(tokens.place(leader), role, streams)
     await tokens.until_known([leader], weak)
-    await shoal("cluster", "add", "n2", "--adopt", str(alone), "--url", leader.http.url, "--token", weak, code=6)
+    await shoal(
+        "cluster", "add", "n2", "--adopt", str(alone), "--url", leader.http.url, "--token", weak, code=6
+    )
     await assert_untouched(alone, leader.http, admin)
 
 

@@ -22,6 +22,7 @@ from shoal.accel import archive
 from shoal.base.text import escape_controls
 from shoal.errors import InvalidRequest, StorageError
 from shoal.model import event_json
+from shoal.system.scratch import scratch_directory
 from shoal.types import JSON, Event, Snapshot
 
 Compression = Literal["zstd", "lz4"]
@@ -86,6 +87,11 @@ class Header(msgspec.Struct, frozen=True, tag_field="shoal", tag="header"):
     def selects_within_streams(self) -> bool:
         """Whether the file may lack events in the middle or at the end of a stream."""
         return not {"since", "until", "types"}.isdisjoint(self.origin)
+
+    @property
+    def may_have_gaps(self) -> bool:
+        """Whether only the whole file shows which of its streams lack later events."""
+        return self.selects_within_streams or "placeholders" in self.origin
 
     @property
     def may_lack_beginnings(self) -> bool:
@@ -265,9 +271,10 @@ class Reader:
         self._check = 0
         self._file = file
         self._max_bytes = max_bytes
-        self._copy = None if file.seekable() else SpooledTemporaryFile(_COPY_MEMORY_BYTES)  # noqa: SIM115 - see below
-        """What was read from a pipe, for `again`. It is closed when this reader is dropped."""
-        if self._copy is not None:
+        self._copy: SpooledTemporaryFile[bytes] | None = None
+        """What was read from a pipe, for `again`."""
+        if not file.seekable():
+            self._copy = SpooledTemporaryFile(_COPY_MEMORY_BYTES, dir=str(scratch_directory()))  # noqa: SIM115 - it lives as long as the reader
             weakref.finalize(self, self._copy.close)
         self._lines = self._split(max_bytes)
         # A UTF-8 byte order mark is ignored.
@@ -282,11 +289,11 @@ class Reader:
                 f"declares format {header.format}, but this release reads {FORMAT}: update shoal"
             )
         self.header = header
-        if not header.selects_within_streams:
+        if not header.may_have_gaps:
             self._copy = None
 
     def again(self) -> Reader:
-        """Return a reader from the beginning. This one must have ended, and its header must select within streams."""
+        """Return a reader from the beginning. This one must have ended, and its header must say `may_have_gaps`."""
         file = cast("BinaryIO", self._copy or self._file)
         file.seek(0)
         return Reader(file, self._max_bytes)

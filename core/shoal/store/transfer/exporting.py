@@ -15,6 +15,7 @@ from contextlib import aclosing, suppress
 from typing import Final
 
 from msgspec import UNSET, UnsetType, json
+from msgspec.structs import replace
 
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import (
@@ -25,6 +26,7 @@ from shoal.errors import (
     Unavailable,
 )
 from shoal.model.encoding.names import SYSTEM_PREFIX
+from shoal.model.lost import LOST_TYPE
 from shoal.model.reads.query import scope_of
 from shoal.model.time.timestamps import parse_timestamp
 from shoal.store.api import Store
@@ -125,6 +127,9 @@ class Export:
                 self.lacks_names = self.removed is None
             except Forbidden:
                 is_limited = True
+        lost = await store.streams.read_events(
+            replace(selection, types=(LOST_TYPE,)), None, 1, consistency=self._consistency
+        )
         times = {"since": selection.since, "until": selection.until}
         origin = {
             "store": store.name,
@@ -134,6 +139,7 @@ class Export:
             "stream_pattern": selection.stream_pattern,
             "limited_token": is_limited,
             "types": selection.types,
+            "placeholders": bool(lost.events),
             "roll_ups_left_out": self.roll_ups_left_out,
         } | {name: timestamp(parse_timestamp(at, name)) for name, at in times.items() if at is not None}
         return Header(

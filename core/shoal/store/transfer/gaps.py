@@ -1,4 +1,4 @@
-"""Finds the streams of which a selection has left out later events. In a store, they would look whole."""
+"""Finds the streams that would look whole in a store, although later events were not selected or are lost."""
 
 from __future__ import annotations
 
@@ -21,10 +21,21 @@ def gaps_in(reader: Reader, most_streams: int) -> dict[str, str]:
     for item in reader:
         if isinstance(item, Event) and len(found) < most_streams:
             last = versions.swap(item.stream_id, item.version)
-            if last is not None and item.version != last + 1:
+            if item.lost:
+                found.setdefault(item.stream_id, f"line {reader.line}: {why_not_lost(item)}")
+            elif last is not None and item.version != last + 1:
                 reason = f"line {reader.line}: the file lacks its events between versions {last} and {item.version}"
                 found.setdefault(item.stream_id, f"{reason}, {_ADVICE}")
     for stream_id in reader.cut_short:
         if len(found) < most_streams:
             found.setdefault(stream_id, f"the selection has left out its last events, {_ADVICE}")
     return found
+
+
+def why_not_lost(placeholder: Event) -> str:
+    """Return why a stream with `placeholder` is refused, and what to do."""
+    return (
+        f"version {placeholder.version} is a placeholder for a lost event, which an import cannot store. Use `shoal "
+        "backup` and `shoal restore` to keep the gap, or pass --no-snapshot to import the events anyway: placeholders "
+        "then become ordinary events, and aggregates ignore the gap"
+    )
