@@ -130,7 +130,7 @@ async def answers(store: Store) -> dict[str, Any]:
         await store.project(projection)
         return await asyncio.to_thread(column, projection, "SELECT cents FROM seen ORDER BY turn")
 
-    events = await store.streams.read_all(count=None)
+    events = await store.streams.read_all(count=None, allow_removed=True)
     return {
         "order": [
             (it.stream_id, it.version, it.event_id, it.data) for it in events if it.stream_id in STREAMS

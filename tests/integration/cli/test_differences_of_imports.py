@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from shoal import ANY_VERSION, NewEvent, StreamWrite, connect
+from shoal import ANY_VERSION, Condition, NewEvent, StreamWrite, connect
 from shoal.base.tagged import Sum
-from shoal.errors import BeginningRemoved
+from shoal.errors import BeginningRemoved, ConditionFailed
 from shoal.security.tokens import TokenFile
 from shoal.store import local
 from shoal.store.transfer import batches, exporting, importing
@@ -44,8 +44,13 @@ async def transfer(board: Board, *streams: str) -> None:
 
 
 async def has_removed(board: Board, tag: str) -> bool:
-    page = await board.store.streams.query(Query((QueryItem(tags=(tag,)),)), allow_removed=True)
-    return bool(page.removed_through)
+    """Whether a condition allows for removed events with this tag."""
+    writes = [StreamWrite("probe", ANY_VERSION, [NewEvent("probed", None)])]
+    try:
+        await board.store.streams.append_many(writes, Condition(Query((QueryItem(tags=(tag,)),))))
+    except ConditionFailed:
+        return True
+    return False
 
 
 async def test_a_faithful_copy_causes_no_warning(old, new, file):

@@ -119,7 +119,7 @@ async def test_increments_are_taken_only_in_their_order(old, new, tmp_path):
     await new.shoal("import", files[0])
     assert (await refused(new, files[2]), await balances(new)) == (["s"], {"s": 1})
     for _ in range(2):
-        await new.shoal("import", *files)
+        assert "unverified" not in await new.shoal("import", *files, "--json")
         assert await balances(new) == {"s": 111}
 
 

@@ -84,8 +84,10 @@ async def _fit_at_end(
     if (reason := _why_not_continued(last, first, held, recreated_from)) is not None:
         return Fit(_wrong(reason), is_unverified=True)
     # An event that happened before `first` but was stored after it is a copy, such as one from an archive. Any other
-    # may be this store's own, as after a fork, and end at the right version by chance.
-    return Fit(is_unverified=last.epoch_us < first.epoch_us, snapshot=beginning.snapshot)
+    # may be this store's own, as after a fork, and end at the right version by chance. But an increment of a
+    # regular copy always looks like that.
+    is_unverified = last.epoch_us < first.epoch_us and not beginning.is_selected
+    return Fit(is_unverified=is_unverified, snapshot=beginning.snapshot)
 
 
 async def fit_of_recreated(streams: Streams, first: Event, *, reuse_ids: bool) -> Fit:

@@ -22,7 +22,7 @@ from shoal.accel import archive
 from shoal.base.text import escape_controls
 from shoal.errors import InvalidRequest, StorageError
 from shoal.model import event_json
-from shoal.system.scratch import scratch_directory
+from shoal.system.scratch import scratch_directory, scratch_error
 from shoal.types import JSON, Event, Snapshot
 
 Compression = Literal["zstd", "lz4"]
@@ -301,7 +301,10 @@ class Reader:
     def _read(self, size: int) -> bytes:
         piece = self._file.read(size)
         if self._copy is not None:
-            self._copy.write(piece)
+            try:
+                self._copy.write(piece)
+            except OSError as error:
+                raise scratch_error(error.strerror) from error
         return piece
 
     def __iter__(self) -> Iterator[Event | Beginning]:

@@ -122,7 +122,7 @@ async def _import_all(job: Import, store: Store, files: tuple[Path, ...], max_si
         except DamagedFile as error:
             raise DamagedFile(f"{path}: {error}", file=str(path), **error.facts) from error
         except OSError as error:
-            raise Failure(f"{path} cannot be read ({error.strerror})") from error
+            raise Failure(f"{path} cannot be read ({error.strerror or error})") from error
         except asyncio.CancelledError:
             raise Interrupted(outcome="unknown" if job.target.in_flight else "not-applied") from None
     if job.refused:
