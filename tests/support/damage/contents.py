@@ -23,7 +23,9 @@ class Contents:
 async def events_of(store: LocalStore, after: int = 0) -> dict[int, Event]:
     """Return the readable events after a position."""
     found: dict[int, Event] = {}
-    while page := await store.streams.read_all(after=max(found, default=after), count=1_000):
+    while page := await store.streams.read_all(
+        after=max(found, default=after), count=1_000, allow_removed=True
+    ):
         found |= {event.position: event for event in page}
     return found
 
