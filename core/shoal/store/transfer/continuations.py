@@ -84,8 +84,10 @@ async def _fit_at_end(
     if (reason := _why_not_continued(last, first, held, recreated_from)) is not None:
         return Fit(_wrong(reason), is_unverified=True)
     # An event that happened before `first` but was stored after it is a copy, such as one from an archive. Any other
-    # may be this store's own, as after a fork, and end at the right version by chance.
-    return Fit(is_unverified=last.epoch_us < first.epoch_us, snapshot=beginning.snapshot)
+    # may be this store's own, as after a fork, and end at the right version by chance. But an increment of a
+    # regular copy always looks like that.
+    is_unverified = last.epoch_us < first.epoch_us and not beginning.is_selected
+    return Fit(is_unverified=is_unverified, snapshot=beginning.snapshot)
 
 
 async def fit_of_recreated(streams: Streams, first: Event, *, reuse_ids: bool) -> Fit:
@@ -104,6 +106,21 @@ async def fit_of_recreated(streams: Streams, first: Event, *, reuse_ids: bool) -
         "of it, so its aggregate would be wrong. Delete it here and repeat the import, or pass --no-snapshot to import "
         "the events anyway",
         has_deleted_events=True,
+    )
+
+
+async def why_too_late(streams: Streams, first: Event) -> str | None:
+    """Return why a stream that the file has from version 0 must not follow what the store has of it, or None."""
+    page = await _first_page(streams, first.stream_id)
+    if page is None:
+        return None
+    oldest = page.events[0]
+    if oldest.version == 0 or oldest.clock_us < first.clock_us or await _fate_of(streams, first) != "unknown":
+        return None
+    return (
+        f"the store has it from version {oldest.version}, and the file's older events would come after the newer "
+        "ones, so its aggregate would be wrong. Import into another store, oldest file first, or pass --no-snapshot "
+        "to import the events anyway"
     )
 
 

@@ -22,6 +22,7 @@ from shoal.accel import archive
 from shoal.base.text import escape_controls
 from shoal.errors import InvalidRequest, StorageError
 from shoal.model import event_json
+from shoal.system.scratch import scratch_directory, scratch_error
 from shoal.types import JSON, Event, Snapshot
 
 Compression = Literal["zstd", "lz4"]
@@ -86,6 +87,16 @@ class Header(msgspec.Struct, frozen=True, tag_field="shoal", tag="header"):
     def selects_within_streams(self) -> bool:
         """Whether the file may lack events in the middle or at the end of a stream."""
         return not {"since", "until", "types"}.isdisjoint(self.origin)
+
+    @property
+    def may_have_gaps(self) -> bool:
+        """Whether only the whole file shows which of its streams lack later events."""
+        return self.selects_within_streams or "placeholders" in self.origin
+
+    @property
+    def may_lack_beginnings(self) -> bool:
+        """Whether the file may lack the first events of any stream, although the original had them."""
+        return self.selects_within_streams or "after" in self.origin
 
 
 class Beginning(msgspec.Struct, frozen=True):
@@ -208,7 +219,7 @@ class Writer:
         """Return the file's final bytes, which include the end line.
 
         Without them, readers refuse the file as truncated. `removed` has the names that must be added to those of the
-        header, and is None if they are too many. `cut_short` has the streams whose last events are of other types.
+        header, and is None if they are too many. `cut_short` has the streams whose last events were not selected.
         """
         deleted = deleted or DeletedStreams()
         self._add_line(_End(self.events, deleted.names, deleted.unnamed, removed, [*cut_short]))
@@ -260,9 +271,10 @@ class Reader:
         self._check = 0
         self._file = file
         self._max_bytes = max_bytes
-        self._copy = None if file.seekable() else SpooledTemporaryFile(_COPY_MEMORY_BYTES)  # noqa: SIM115 - see below
-        """What was read from a pipe, for `again`. It is closed when this reader is dropped."""
-        if self._copy is not None:
+        self._copy: SpooledTemporaryFile[bytes] | None = None
+        """What was read from a pipe, for `again`."""
+        if not file.seekable():
+            self._copy = SpooledTemporaryFile(_COPY_MEMORY_BYTES, dir=str(scratch_directory()))  # noqa: SIM115 - it lives as long as the reader
             weakref.finalize(self, self._copy.close)
         self._lines = self._split(max_bytes)
         # A UTF-8 byte order mark is ignored.
@@ -277,11 +289,11 @@ class Reader:
                 f"declares format {header.format}, but this release reads {FORMAT}: update shoal"
             )
         self.header = header
-        if not header.selects_within_streams:
+        if not header.may_have_gaps:
             self._copy = None
 
     def again(self) -> Reader:
-        """Return a reader from the beginning. This one must have ended, and its header must select within streams."""
+        """Return a reader from the beginning. This one must have ended, and its header must say `may_have_gaps`."""
         file = cast("BinaryIO", self._copy or self._file)
         file.seek(0)
         return Reader(file, self._max_bytes)
@@ -289,7 +301,10 @@ class Reader:
     def _read(self, size: int) -> bytes:
         piece = self._file.read(size)
         if self._copy is not None:
-            self._copy.write(piece)
+            try:
+                self._copy.write(piece)
+            except OSError as error:
+                raise scratch_error(error.strerror) from error
         return piece
 
     def __iter__(self) -> Iterator[Event | Beginning]:

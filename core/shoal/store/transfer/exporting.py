@@ -15,6 +15,7 @@ from contextlib import aclosing, suppress
 from typing import Final
 
 from msgspec import UNSET, UnsetType, json
+from msgspec.structs import replace
 
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import (
@@ -25,6 +26,7 @@ from shoal.errors import (
     Unavailable,
 )
 from shoal.model.encoding.names import SYSTEM_PREFIX
+from shoal.model.lost import LOST_TYPE
 from shoal.model.reads.query import scope_of
 from shoal.model.time.timestamps import parse_timestamp
 from shoal.store.api import Store
@@ -84,7 +86,7 @@ class Export:
         self.removed_meanwhile: RemovedNames | None = NO_NAMES
         """Those that were added during the export, or None if they are too many. `pages` sets them at its end."""
         self.cut_short: list[str] = []
-        """The first streams that continue with events of unselected types. `pages` sets them at its end."""
+        """The first streams whose last events the selection has left out. `pages` sets them at its end."""
         self.lacks_names = False
         """Whether this export of a whole store cannot carry all those names."""
         self._store = store
@@ -125,6 +127,9 @@ class Export:
                 self.lacks_names = self.removed is None
             except Forbidden:
                 is_limited = True
+        lost = await store.streams.read_events(
+            replace(selection, types=(LOST_TYPE,)), None, 1, consistency=self._consistency
+        )
         times = {"since": selection.since, "until": selection.until}
         origin = {
             "store": store.name,
@@ -134,6 +139,7 @@ class Export:
             "stream_pattern": selection.stream_pattern,
             "limited_token": is_limited,
             "types": selection.types,
+            "placeholders": bool(lost.events),
             "roll_ups_left_out": self.roll_ups_left_out,
         } | {name: timestamp(parse_timestamp(at, name)) for name, at in times.items() if at is not None}
         return Header(
@@ -270,13 +276,16 @@ class Export:
                     current_versions = {each.stream_id: each.version for each in page}
                 if at_start.stream_id in current_versions:
                     await self._examine(at_start, current_versions[at_start.stream_id])
-                    if self._selection.types and len(self.cut_short) < MOST_CUT_SHORT:
+                    if not self._whole_streams and len(self.cut_short) < MOST_CUT_SHORT:
                         await self._note_if_cut_short(at_start)
                 else:
                     self.deleted.add(at_start.stream_id)
 
     async def _note_if_cut_short(self, stream: StreamInfo) -> None:
-        """Note a stream whose next event is missing because of its type. Nothing else in the file would show that."""
+        """Note a stream whose last events were not selected. Nothing else in the file would show that.
+
+        A stream that continues only after `until` or `head` is whole as of then.
+        """
         last_exported = self._last_versions.get(stream.stream_id)
         if last_exported is None or last_exported >= stream.version:
             return
@@ -284,8 +293,10 @@ class Export:
             page = await self._store.streams.read_page(
                 stream.stream_id, last_exported + 1, 1, consistency=self._consistency
             )
+            until = self._selection.until
             if any(
-                each.position <= self.head and each.event_type not in self._selection.types
+                each.position <= self.head
+                and (until is None or each.clock_us <= parse_timestamp(until, "until"))
                 for each in page.events
             ):
                 self.cut_short.append(stream.stream_id)
