@@ -13,8 +13,7 @@ import signal
 import socket
 import sys
 from collections.abc import Coroutine, Sequence
-from contextlib import aclosing
-from functools import partial
+from contextlib import AsyncExitStack
 from random import Random
 from typing import TYPE_CHECKING, Any
 
@@ -24,7 +23,7 @@ from shoal.base.clock import SystemClock
 from shoal.base.futures import cancel_and_wait
 from shoal.base.ids import EventIds, unpack
 from shoal.base.text import escape_controls
-from shoal.errors import ConfigError, ShoalError
+from shoal.errors import ConfigError, OtherHistory, ShoalError
 from shoal.server.signals import prepare_signals
 from shoal.system.safe_output import LogFiles, open_standard_files, print_line
 from shoal.system.utf8_mode import use_utf8
@@ -38,6 +37,7 @@ if TYPE_CHECKING:
     from shoal.store.api import Streams
 
 DEFAULT_URL = "http://127.0.0.1:4589"
+_RECONNECT_S = 1
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -116,40 +116,28 @@ async def record(
         random=Random(),  # noqa: S311 - for jitter, not for secrets
         report=report,
     )
-    async with aclosing(_Connection(urls, store_name, settings.stream_id)) as connection:
-        monitor = Monitor(connection.store.streams, settings, dependencies, connection.renew)
-        await run_with(run_with(monitor.run(), connection.summarise()), _stop_when(stop, monitor))
+    async with AsyncExitStack() as connection:
+
+        async def connect() -> Streams:
+            await connection.aclose()
+            return (await connection.enter_async_context(_connect(urls, store_name))).streams
+
+        monitor = Monitor(await connect(), settings, dependencies, connect)
+        summarising = _summarise(urls, store_name, settings.stream_id)
+        await run_with(run_with(monitor.run(), summarising), _stop_when(stop, monitor))
 
 
-class _Connection:
-    """The agent's client, which is replaced if the node has another store. The monitor keeps its readings meanwhile."""
-
-    def __init__(self, urls: str, store_name: str, stream_id: str) -> None:
-        self._connect = partial(_connect, urls, store_name)
-        self._stream_id = stream_id
-        self._renewed = asyncio.Event()
-        self.store = self._connect()
-
-    async def renew(self) -> Streams:
-        """Connect again, and return the streams of the store that the node has now."""
-        former, self.store = self.store, self._connect()
-        self._renewed.set()
-        await former.close()
-        return self.store.streams
-
-    async def summarise(self) -> None:
-        """Summarise the readings until cancelled. The summaries, and the retention policy, begin anew in each store."""
-        while True:
-            self._renewed.clear()
-            summaries = Summaries(self.store, self._stream_id, sleep=asyncio.sleep, report=report)
-            await run_with(self._until_renewed(), summaries.run())
-
-    async def _until_renewed(self) -> None:
-        await self._renewed.wait()
-
-    async def aclose(self) -> None:
-        """Close the present client."""
-        await self.store.close()
+async def _summarise(urls: str, store_name: str, stream_id: str) -> None:
+    """Summarise the readings, and begin anew if the store is restored or replaced."""
+    # The summaries have a client of their own. They read from a version, so unlike the monitor, they must also connect
+    # again after a restore.
+    while True:
+        try:
+            async with _connect(urls, store_name) as store:
+                return await Summaries(store, stream_id, sleep=asyncio.sleep, report=report).run()
+        except OtherHistory as error:
+            report(f"the per-minute summaries connect again, because the store has changed: {error}")
+        await asyncio.sleep(_RECONNECT_S)
 
 
 async def _set_retention(arguments: argparse.Namespace) -> bool:

@@ -16,6 +16,7 @@ from shoal.errors import (
     Forbidden,
     InvalidRequest,
     NotFound,
+    OtherHistory,
     ShoalError,
     StreamNotFound,
     StreamTombstoned,
@@ -108,11 +109,16 @@ class Summaries:
         self._minutes_saved = PeriodicSnapshots(self._store, self._minutes_id, SUMMARIES_PER_SNAPSHOT)
 
     async def run(self) -> None:
-        """Append per-minute summaries, until cancelled or until the store refuses a call permanently."""
+        """Append per-minute summaries, until cancelled or until the store refuses a call permanently.
+
+        Raises OtherHistory, after which only a new connection can continue.
+        """
         while True:
             more = False
             try:
                 more = await self.poll()
+            except OtherHistory:
+                raise
             except REFUSED as error:
                 self._report(f"per-minute summaries have stopped: {error}")
                 return

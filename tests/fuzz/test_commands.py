@@ -217,7 +217,7 @@ def test_fields_of_any_kind_decode_or_are_refused(tag, fields):
         assert isinstance(decode(data), Proposal)
 
 
-@given(st.builds(Lease, u53, u53, u53, u53))
+@given(st.builds(Lease, u53, u53, u53, st.integers(0, 2**32 - 1), st.integers(0, 2**24 - 1)))
 def test_a_lease_round_trips(lease):
     assert read_lease(lease.token) == lease
 

@@ -84,8 +84,8 @@ class Cluster(msgspec.Struct, frozen=True):
     - `plain_http`: true if the responding node has a cluster's certificate, but serves other machines without HTTPS.
     - `authorities`: the SHA-256 fingerprints of the authorities whose nodes the responding node accepts.
     - `invites`: true if the responding member is a service, or was set up by an invitation.
-    - `history`, `lineage`: only if the header `Shoal-Store` names a store. They are its history id, and names for that
-      history and its origins. Two nodes have the same store if they share such a name. A missing store has empty ones.
+    - `history`: the history id of the store that the header `Shoal-Store` names, or empty if that store is missing.
+    - `lineage`: names for that history and its origins. Two nodes have the same store if they share such a name.
     """
 
     cluster_id: str

@@ -13,11 +13,8 @@ import shoal
 import shoal.sync
 from shoal.client.append_channel import AppendChannel
 from shoal.errors import OtherHistory
-from shoal.storage.transfer.backup_file import BackupFile
 from shoal.types import ANY_VERSION, Condition, EventFilter, NewEvent, Query, QueryItem, StreamWrite
-from shoal_host.local.cluster_layout import free_ports
-from tests.support.fixtures.backups import restored
-from tests.support.fixtures.http_node import configured, running_node
+from tests.support.fixtures.site import Site
 
 pytestmark = pytest.mark.slow
 
@@ -34,27 +31,6 @@ class Count:
         self.events += 1
 
 
-class Site:
-    """A node that is replaced at the same address."""
-
-    def __init__(self, root: Path, running: AsyncExitStack) -> None:
-        self.root, self.running, self.cards = root, running, 0
-        self.values = {"listen": f"127.0.0.1:{free_ports(1)[0]}"}
-        self.url = f"http://{self.values['listen']}"
-
-    async def start(self) -> None:
-        self.node = await self.running.enter_async_context(
-            running_node(self.root / str(self.cards), self.values)
-        )
-
-    async def restore(self) -> None:
-        await self.running.aclose()
-        self.cards += 1
-        backup, to = await asyncio.to_thread(BackupFile, self.root / "backup"), self.root / str(self.cards)
-        await restored([backup], to, configured(to, self.values))
-        await self.start()
-
-
 @pytest.fixture
 async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("shoal.store.common.pages.PAGE_OF_ALL", 80)
@@ -64,7 +40,7 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
         await made.start()
         async with shoal.connect(made.url) as store:
             await store.streams.append("s", ANY_VERSION, ONE * KEPT)
-        (tmp_path / "backup").write_bytes((await made.node.call("GET", "/v1/backup")).body)
+        await made.back_up()
         yield made
 
 
@@ -91,7 +67,7 @@ async def test_calls_without_a_position_work_after_each_restore(site, store, cap
         await store.decide("s", Count, lambda _: ONE, query=QUERY)
         assert await store.snapshots.exists("s")
         assert await store.load("s", Count) == Count(KEPT + 2)
-    assert (store.history, caplog.text.count("was restored or replaced")) == (first, 2)
+    assert (store.history, caplog.text.count("was restored or recovered")) == (first, 2)
 
 
 async def test_positions_stay_refused_after_the_client_has_read_past_them(site, store) -> None:

@@ -13,7 +13,7 @@ import pytest
 
 import shoal
 from shoal.errors import OtherHistory
-from shoal.types import EventFilter
+from shoal.types import ANY_VERSION, EventFilter, NewEvent
 from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster
 from tests.support.waiting import equal_to, eventually
 
@@ -93,3 +93,26 @@ async def test_a_client_that_read_events_that_a_recovered_node_lacks_gets_an_err
     for member in (last, joined):
         response = await member.http.call("GET", "/v1/events?after=4", headers={"Shoal-History": history})
         assert (response.status, response.headers["Shoal-History"]) == (200, history)
+
+
+@pytest.mark.slow
+async def test_a_client_follows_a_recovered_node_which_refuses_the_former_leases(
+    cluster: InProcessCluster,
+) -> None:
+    await cluster.grow()
+    last_id, last = next(iter(cluster.up.items()))
+    async with shoal.connect(last.http.url) as store:
+        await store.streams.append("s", ANY_VERSION, [NewEvent("e", 1)])
+        await store.subscriptions.create("all", None, "mail")
+        (event,) = await store.subscriptions.pull("mail")
+        await store.streams.append("other", ANY_VERSION, [NewEvent("e", 1)])
+        await eventually(lambda: last.node.node.store("main").head, equal_to(2))
+        for node_id in set(cluster.up) - {last_id}:
+            await cluster.stop(node_id)
+        await eventually(lambda: last.node.members.margin < 0 and last.node._driver.leader is None)
+        await last.change("recover", node_id=last_id, cluster_id="reef")
+        await cluster.ready(last_id)
+        assert await store.streams.append("s", ANY_VERSION, [NewEvent("e", 2)]) == 1
+        assert len(await store.streams.read("s")) == 2
+    refused = await last.http.call("POST", "/v1/subscriptions/mail/ack", {"leases": [event.lease]})
+    assert refused.code == "lease-expired"

@@ -184,7 +184,7 @@ async def test_a_restored_source_neither_stalls_nor_skips(central, tmp_path):
 
 
 @pytest.mark.slow
-async def test_a_target_that_was_replaced_gets_everything_again(server, central):
+async def test_a_target_that_was_replaced_gets_everything_again(server, central, caplog):
     await server.append("a", 1, 2)
     await set_output(server, url_of(central))
     await until_status(server, lag=0)
@@ -194,6 +194,7 @@ async def test_a_target_that_was_replaced_gets_everything_again(server, central)
     await central.call("PUT", f"/v1/stores/{central._store}")
     await until_status(server, state="running", lag=0)
     assert await events_of(central, "data") == [(1,), (2,), (3,)]
+    assert "sends all events again: its target was restored, moved or replaced" in caplog.text
 
 
 async def test_an_event_beyond_the_limits_of_the_target_is_parked_and_the_others_arrive(server, tmp_path):

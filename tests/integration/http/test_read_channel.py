@@ -236,7 +236,7 @@ async def test_another_sites_page_gets_no_channel(tmp_path):
             await channel(node, origin="http://other.example")
 
 
-async def test_a_position_of_another_history_is_refused(tmp_path, requests):
+async def test_a_store_that_was_created_again_is_read_only_by_a_new_client(tmp_path, requests):
     async with running_node(tmp_path) as node:
         await node.call("PUT", "/v1/stores/shop")
         async with reader(node.url, store="shop") as store:
@@ -244,11 +244,12 @@ async def test_a_position_of_another_history_is_refused(tmp_path, requests):
             for method in ("DELETE", "PUT"):
                 await node.call(method, "/v1/stores/shop")
             await node.call("POST", "/v1/stores/shop/streams/s", [{"event_type": "t", "data": "new"}] * 3)
-            assert (await store.streams.read_page("s")).version == 2
-            await open_read_channels(store)
+            for version in (0, 1):
+                with pytest.raises(OtherHistory, match="has another store"):
+                    await store.streams.read_page("s", version)
+        async with reader(node.url, store="shop") as store:
             requests.clear()
-            with pytest.raises(OtherHistory):
-                await store.streams.read_page("s", 1)
+            assert (await store.streams.read_page("s")).version == 2
             assert requests == []
 
 

@@ -6,12 +6,14 @@ import asyncio
 import signal
 import sqlite3
 import sys
-from contextlib import AsyncExitStack, closing
+import threading
+from contextlib import AsyncExitStack, closing, contextmanager
 from functools import partial
 
 import pytest
 
 import shoal
+from shoal.store.api.projections import waits
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
 from tests.support import ROOT
@@ -142,3 +144,62 @@ async def test_a_user_who_may_not_create_tables_is_told_so_and_can_continue_thos
     stored = await book(store)
     await store.project(limited)
     assert await seen(limited) == stored
+
+
+def without_an_encoding(server, _name):
+    server.sql("CREATE DATABASE no_encoding ENCODING 'SQL_ASCII' TEMPLATE template0")
+    return projection_worker.with_psycopg(server.url("no_encoding"))
+
+
+def with_pg8000(server, name):
+    from sqlalchemy import NullPool, create_engine, text
+
+    engine = create_engine(server.url(name).replace("postgresql:", "postgresql+pg8000:"), poolclass=NullPool)
+    return {"transaction": engine.begin, "execute": lambda connection, sql: connection.execute(text(sql))}
+
+
+def with_peewee(server, name):
+    from peewee import PostgresqlDatabase
+
+    database = PostgresqlDatabase(server.url(name))
+
+    @contextmanager
+    def transaction():
+        with database:
+            yield database
+
+    return {"transaction": transaction, "execute": PostgresqlDatabase.execute_sql}
+
+
+@pytest.mark.parametrize("driver", [without_an_encoding, with_pg8000, with_peewee])
+async def test_less_usual_drivers_build_continue_and_wait_for_a_lock(server, driver, monkeypatch):
+    monkeypatch.setattr(waits, "FIRST_WAIT_MS", 50)
+    store = MemoryStore("main", FakeClock())
+    access = await asyncio.to_thread(lambda: driver(server, server.new_database()))
+    projection = ledger(
+        **access,
+        reset=lambda database: projection.execute(database, "CREATE TABLE seen (turn SERIAL, position BIGINT)"),
+        apply=lambda database, event: projection.execute(
+            database, f"INSERT INTO seen (position) VALUES ({event.position})"
+        ),
+    )
+    stored = await book(store, count=2)
+    await store.project(projection)
+    stored += await book(store)
+    is_locked, may_unlock = threading.Event(), threading.Event()
+
+    def lock():
+        with projection.transaction() as database:
+            projection.execute(database, "LOCK shoal_projections")
+            is_locked.set()
+            may_unlock.wait()
+
+    locking = asyncio.create_task(asyncio.to_thread(lock))
+    try:
+        await eventually(is_locked.is_set)
+        call = asyncio.create_task(store.project(projection, timeout_ms=None))
+        await asyncio.wait([call], timeout=0.5)  # The server ends the first waits in real time.
+    finally:
+        may_unlock.set()
+        await locking
+    assert (await call, await seen(projection)) == (stored[-1], stored)

@@ -124,6 +124,73 @@ async def test_another_worker_takes_over_from_a_frozen_one(store, url, monkeypat
     assert (await frozen, await seen(projection)) == (stored[-1], stored)
 
 
+@pytest.fixture
+def plain_url():
+    """The URL for a user without special rights, who is a member of the role `keeper_DATABASE`."""
+    server = shared_postgresql()
+    name = server.new_database()
+    server.sql(
+        f"CREATE ROLE keeper_{name}; CREATE USER user_{name} PASSWORD 'p' IN ROLE keeper_{name}; "
+        f"GRANT ALL ON SCHEMA public TO keeper_{name}",
+        name,
+    )
+    return server.url(name, f"user_{name}", "p")
+
+
+@pytest.mark.slow
+async def test_a_frozen_worker_is_ended_from_another_role_which_apply_keeps(store, plain_url, monkeypatch):
+    import psycopg
+
+    monkeypatch.setattr(waits, "IDLE_MS", 300)
+    for name in ("LOOK_EVERY_MS", "TURN_MS"):
+        monkeypatch.setattr(catch_up, name, 100)
+    is_frozen, may_wake = threading.Event(), threading.Event()
+    role = f"keeper_{plain_url.rpartition('/')[2]}"
+    roles = set()
+
+    def freezing(database, event):
+        roles.add(database.execute("SELECT current_user").fetchone()[0])
+        apply(database, event)
+        if not is_frozen.is_set():
+            with database.cursor().copy("COPY seen FROM STDIN"):
+                is_frozen.set()
+                may_wake.wait()
+
+    transaction = partial(psycopg.connect, plain_url, options=f"-c role={role}")
+    await store.project(projection := ledger(transaction, apply=freezing))
+    stored = await book(store)
+    frozen = asyncio.create_task(store.project(projection, timeout_ms=None))
+    try:
+        await eventually(is_frozen.is_set)
+        await store.project(projection, timeout_ms=None)
+    finally:
+        may_wake.set()
+    assert (await frozen, await seen(projection), roles) == (stored[-1], stored, {role})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("blocker", ["UPDATE shoal_projections SET events = events", "LOCK seen"])
+@pytest.mark.parametrize(
+    "limit",
+    [
+        "ALTER USER user_{name} SET statement_timeout = '900ms'",
+        "REVOKE EXECUTE ON FUNCTION pg_terminate_backend FROM PUBLIC",
+    ],
+    ids=["a short statement_timeout", "no right to end sessions"],
+)
+async def test_a_limited_user_waits_for_a_lock(store, plain_url, monkeypatch, limit, blocker):
+    monkeypatch.setattr(waits, "FIRST_WAIT_MS", 50)
+    name = plain_url.rpartition("/")[2]
+    await asyncio.to_thread(shared_postgresql().sql, limit.format(name=name), name)
+    await store.project(projection := ledger(**with_psycopg(plain_url)))
+    stored = await book(store)
+    with closing(await connected(plain_url)) as other:
+        await asyncio.to_thread(other.execute, blocker)
+        call = asyncio.create_task(store.project(projection, timeout_ms=None))
+        await asyncio.wait([call], timeout=3)  # Only real time passes the server's limit.
+    assert (await call, await seen(projection)) == (stored[-1], stored)
+
+
 @pytest.mark.slow
 async def test_a_short_lock_in_apply_is_waited_for_without_an_error(store, url, monkeypatch):
     monkeypatch.setattr(waits, "FIRST_WAIT_MS", 50)

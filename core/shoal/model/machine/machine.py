@@ -131,7 +131,8 @@ class RowsAppended(msgspec.Struct, frozen=True, gc=False):
     """Event rows to store, and the new `heads` of their streams.
 
     `own` has one flag per row, true if the client supplied the event id. `freed` lists the deleted events whose ids the
-    new rows reuse, as (stream id, event id). Remove the rows of those deleted events first.
+    new rows reuse, as (stream id, event id). Remove the rows of those deleted events first. `returned` names the
+    streams to which an import may have brought back deleted events whose ids are forgotten.
     """
 
     rows: list[Row]
@@ -139,6 +140,7 @@ class RowsAppended(msgspec.Struct, frozen=True, gc=False):
     heads: list[tuple[str, Head]]
     reading_us: int
     freed: Sequence[tuple[str, bytes | str]] = ()
+    returned: Sequence[str] = ()
 
 
 class StreamDeleted(msgspec.Struct, frozen=True, gc=False):
@@ -413,7 +415,7 @@ def _import(state: StoreState, view: View, command: ImportEvents, clock_us: int,
     for write, head in zip(writes, heads, strict=True):
         if write.events and write.expected_version != ANY_VERSION:
             check_expected_version(write, head)
-    freed += _forgotten_ids(state, command.writes, heads)
+    returned = _returning(state, command.writes, heads)
     epoch_us = next_epoch_us(state, clock_us)
     cuts = _skip_versions(state, view, command, {each.stream_id for each in writes if each.events}, epoch_us)
     skipped_to = max((each.removed.position for each in cuts), default=0)
@@ -425,7 +427,7 @@ def _import(state: StoreState, view: View, command: ImportEvents, clock_us: int,
     rows: list[Row] = []
     if isinstance(recorded.change, RowsAppended):
         rows = recorded.change.rows
-        parts.append(msgspec.structs.replace(recorded.change, freed=freed))
+        parts.append(msgspec.structs.replace(recorded.change, freed=freed, returned=returned))
         result = with_skipped(result, sent, writes) if any(map(any, stored)) else result
     elif sent:
         result = all_skipped(sent, stored, [*map(actual_version, heads)]) or result
@@ -438,21 +440,17 @@ def _import(state: StoreState, view: View, command: ImportEvents, clock_us: int,
     return Decision(EventsImported(parts) if parts else None, imported(result, stored, rows))
 
 
-def _forgotten_ids(
-    state: StoreState, writes: Sequence[TimedWrite], heads: Sequence[Head | None]
-) -> list[tuple[str, bytes | str]]:
-    """Return an id for each write that may bring back a deleted stream whose ids have expired.
+def _returning(state: StoreState, writes: Sequence[TimedWrite], heads: Sequence[Head | None]) -> list[str]:
+    """Return the streams to which the writes may bring back deleted events whose ids have expired.
 
-    Only the times then show that: an event has happened before the delete.
+    Only the times then show that: an event has happened before the stream's latest removal.
     """
-    found: list[tuple[str, bytes | str]] = []
+    found = []
     for write, head in zip(writes, heads, strict=True):
-        if head is None or head.live or head.deletion is None or not _known_from(state, head):
-            continue
-        deleted_us = head.deletion.epoch_us
-        earlier = (each for each in write.events if (each.occurred_us or deleted_us) < deleted_us)
-        if (event := next(earlier, None)) is not None:
-            found.append((write.stream_id, event.event_id))
+        if head and head.recreated_from and head.deletion and _known_from(state, head):
+            removed_us = head.deletion.epoch_us
+            if any(each.occurred_us is not None and each.occurred_us < removed_us for each in write.events):
+                found.append(write.stream_id)
     return found
 
 

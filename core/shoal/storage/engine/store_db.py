@@ -284,9 +284,9 @@ class StoreDb:
             return
         for change in changes:
             # `freed` lists the deleted events whose ids the new rows reuse. Their rows must go first.
-            if change.freed:
+            if change.freed or change.returned:
                 self._free(change.freed)
-                returned = {stream_id for stream_id, _ in change.freed}
+                returned = {*change.returned, *(stream_id for stream_id, _ in change.freed)}
                 lasts = {row[STREAM_ID]: row[POSITION] for row in change.rows if row[STREAM_ID] in returned}
                 save_returned(self.db.connection, lasts)
         rows = [*flatten.from_iterable(change.rows for change in changes)]

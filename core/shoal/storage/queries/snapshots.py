@@ -90,13 +90,15 @@ def starts(connection: apsw.Connection, firsts: Sequence[FirstEvent], max_bytes:
     found = []
     for first in firsts:
         stream_head = head(connection, first.stream_id)
+        # A projection may have read the returned events just before the stream was deleted once more.
+        was_deleted = stream_head is not None and stream_head.visible_from > 0
+        returned = last_returned(connection, first.stream_id) if was_deleted else 0
         if stream_head is None or not stream_head.live:
-            found.append(Start())
+            found.append(Start(returned_through=returned))
             continue
         begins_at = stream_head.begins_at
         covering = _covering(connection, first) if begins_at == first.version else []
         recreated = stream_head.recreated_from == first.version
-        returned = last_returned(connection, first.stream_id) if stream_head.recreated_from else 0
         found.append(Start(begins_at, min(covering, key=preference, default=None), recreated, returned))
         max_bytes -= found[-1].size_bytes
         if max_bytes <= 0:
