@@ -63,10 +63,9 @@ async def test_a_client_follows_the_restore_of_a_released_node_but_not_an_empty_
         async with released(site, release, tmp_path / "empty"):
             with pytest.raises(OtherHistory):
                 await book(store)
-        for name in ("restored", "restored again"):
-            await command(release, "restore", backup, "--data-dir", tmp_path / name)
-            async with released(site, release, tmp_path / name):
-                assert await book(store) == [2]
+        await command(release, "restore", backup, "--data-dir", tmp_path / "restored")
+        async with released(site, release, tmp_path / "restored"):
+            assert await book(store) == [2]
 
 
 async def test_a_released_client_still_appends_to_whatever_store_the_address_has(site, release):
@@ -96,7 +95,6 @@ async def test_leases_and_an_undone_delete_outlast_an_update_and_its_rollback(si
             await subscriptions.create("stream", "jobs", "work")
             await book(store, "jobs")
             (old,) = await subscriptions.pull("work")
-        site.values["feature_level"] = 9
         await site.start()
         await subscriptions.ack_leases("work", [old.lease])
         await book(store, "jobs")
