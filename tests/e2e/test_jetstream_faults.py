@@ -80,6 +80,8 @@ async def test_a_lost_stream_is_restored_from_a_cache(
     cluster, servers = running
     await cluster.until_leader_elected()
     await append(cluster.places[0].url, 0)
+    outlasting = shoal.connect(cluster.places[0].url, timeout_ms=30_000)
+    assert len(await outlasting.streams.read_all()) == 1
     await cluster.stop()
     servers.kill()
     shutil.rmtree(servers.servers[0].directory)
@@ -101,3 +103,5 @@ async def test_a_lost_stream_is_restored_from_a_cache(
     await cluster.until_leader_elected()
     await append(cluster.places[0].url, 1)
     assert await numbers(cluster.places[1].url) == [0, 1]
+    async with outlasting:
+        assert len(await outlasting.streams.read_all()) == 2

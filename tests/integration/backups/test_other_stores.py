@@ -166,7 +166,9 @@ async def test_a_running_reader_ends_when_another_store_has_grown_past_it(site, 
     async with shoal.connect(site.url) as store:
         tail = kind == "tail"
         with pytest.raises(OtherHistory):
-            await read(store.streams.tail(ALL, 0) if tail else store.subscriptions.subscribe("all", None, "m"))
+            await read(
+                store.streams.tail(ALL, 0) if tail else store.subscriptions.subscribe("all", None, "m")
+            )
     assert set(got) == {1}
 
 

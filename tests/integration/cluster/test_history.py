@@ -14,6 +14,7 @@ import pytest
 import shoal
 from shoal.errors import OtherHistory
 from shoal.types import ANY_VERSION, EventFilter, NewEvent
+from shoal_host.local.cluster_layout import free_ports
 from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster
 from tests.support.waiting import equal_to, eventually
 
@@ -116,3 +117,29 @@ async def test_a_client_follows_a_recovered_node_which_refuses_the_former_leases
         assert len(await store.streams.read("s")) == 2
     refused = await last.http.call("POST", "/v1/subscriptions/mail/ack", {"leases": [event.lease]})
     assert refused.code == "lease-expired"
+
+
+@pytest.mark.slow
+async def test_a_client_refuses_a_new_cluster_of_the_same_name_at_its_addresses(
+    cluster: InProcessCluster,
+) -> None:
+    listens = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(2), 1)}
+
+    async def begin() -> None:
+        for node_id in listens:
+            cluster.peer_address(node_id)
+        for node_id, listen in listens.items():
+            await cluster.start(node_id, listen=listen)
+        for node_id in listens:
+            await cluster.ready(node_id)
+
+    await begin()
+    async with shoal.connect(*(f"http://{listen}" for listen in listens.values())) as store:
+        await store.streams.append("s", ANY_VERSION, [NewEvent("e", 1)])
+        for node_id in listens:
+            await cluster.stop(node_id)
+            await cluster.wipe(node_id)
+        await begin()
+        with pytest.raises(OtherHistory, match="has another store"):
+            await store.streams.append("s", ANY_VERSION, [NewEvent("e", 2)])
+    assert (await cluster.leader()).node.node.store("main").head == 0

@@ -178,7 +178,9 @@ async def test_less_usual_drivers_build_continue_and_wait_for_a_lock(server, dri
     access = await asyncio.to_thread(lambda: driver(server, server.new_database()))
     projection = ledger(
         **access,
-        reset=lambda database: projection.execute(database, "CREATE TABLE seen (turn SERIAL, position BIGINT)"),
+        reset=lambda database: projection.execute(
+            database, "CREATE TABLE seen (turn SERIAL, position BIGINT)"
+        ),
         apply=lambda database, event: projection.execute(
             database, f"INSERT INTO seen (position) VALUES ({event.position})"
         ),

@@ -196,11 +196,14 @@ async def test_a_follower_reports_an_outage_outlasts_it_and_ends_when_the_store_
             await node.stop()
             await asyncio.to_thread(shutil.rmtree, node.data_dir)
             await node.start()
-            with pytest.raises(OtherHistory, match="discard_tables=True"):
+            with pytest.raises(OtherHistory, match="has another store"):
                 await follower
+        async with shoal.connect(node.url) as store:
+            with pytest.raises(OtherHistory, match="discard_tables=True"):
+                await store.follow(projection)
             await store.project(projection, discard_tables=True)
             async with followed(store, projection):
-                stored = await book(writer)
+                stored = await book(store)
                 await eventually(lambda: seen(projection), equal_to(stored))
     finally:
         await node.close()
