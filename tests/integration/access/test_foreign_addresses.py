@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, suppress
 import pytest
 
 import shoal
-from shoal.errors import Unauthorized
+from shoal.errors import OtherHistory, Unauthorized
 from shoal.types import ANY_VERSION, EventFilter, NewEvent, StreamWrite
 from tests.support.fakes.tcp_server import tcp_server
 from tests.support.fixtures.cli import run
@@ -137,19 +137,15 @@ async def test_a_revoked_token_fails_although_one_address_is_down_and_one_accept
     assert await site.count(site.open) == 0
 
 
-async def test_another_cluster_is_used_only_while_no_address_has_the_known_one(site) -> None:
+async def test_another_cluster_is_not_used_while_no_address_has_the_known_one(site) -> None:
     async with site.connect() as store:
         await read(store)
         await site.move(site.open, None, None)
-        await append(store)
-        assert await site.count(site.open) == 1
+        with pytest.raises(OtherHistory, match="has another store"):
+            await append(store)
         await site.addresses[2].move(site.own)
-        async with asyncio.timeout(20):
-            while not await site.count(site.own):
-                await append(store)
-                await asyncio.sleep(0.05)
         await append(store)
-        assert await site.count(site.own) == 2
+        assert (await site.count(site.open), await site.count(site.own)) == (0, 1)
 
 
 @pytest.mark.parametrize("kind", ["refusing", "open"])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from shoal.raft.history import history_id, with_new_history
+from shoal.raft.history import history_id, lineage, with_new_history
 from shoal.raft.log import Configuration, Member
 from shoal.raft.membership import RETIRED_MAX, after_change, is_retired
 from shoal.raft.retired import MARK_BYTES
@@ -55,3 +55,8 @@ def test_a_new_history_keeps_the_retired_keys_and_one_mark() -> None:
 def test_a_mark_of_the_wrong_size_is_refused() -> None:
     with pytest.raises(ValueError, match="4 random bytes"):
         with_new_history(Configuration(), b"too many")
+
+
+def test_a_lineage_names_only_the_origins_that_had_the_store() -> None:
+    origins = {"ended before": 6, "had it": 7, "forked": 0}
+    assert lineage("own", origins, 7) == ["own-7", "forked-7", "had it-7"]
