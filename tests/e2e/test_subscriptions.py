@@ -381,6 +381,4 @@ async def test_a_closed_pipe_ends_the_consumer_quietly(node: Shoald, session: ai
     out, err = await asyncio.wait_for(process.communicate(), PATIENCE_S)
     assert (process.returncode, out.count(b"\n"), err) == (0, 1, SETTLING_NOTE)
     now = await stats(session, node)
-    # An event is acked once it is written to the pipe, even if nobody reads it. The pipe holds 16 events (64 KiB), and
-    # `head` reads a few more.
-    assert (1 <= now["checkpoint"] <= 40, now["in_flight"]) == (True, 0)
+    assert (now["checkpoint"], now["in_flight"]) == (1, 0)

@@ -108,7 +108,7 @@ async def test_old_losses_are_removed_as_other_events_are(store, how):
 
 async def test_the_removal_of_a_parked_event_is_logged(store, caplog):
     await store.streams.append("s", NO_STREAM, TEN)
-    await store.subscriptions.create("stream", "s", "mail")
+    await store.subscriptions.create("stream", "s", "mail", ordered=False)
     first, *others = await store.subscriptions.pull("mail", 10)
     await store.subscriptions.nack("mail", [first.lease], "park")
     await store.subscriptions.ack_leases("mail", [event.lease for event in others])

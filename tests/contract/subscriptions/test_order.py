@@ -114,6 +114,21 @@ async def test_a_replay_that_keeps_failing_can_be_skipped(store):
     assert positions(await pull(store, 1)) == [2]
 
 
+async def test_a_loop_gets_a_nacked_event_again_before_those_that_it_had_already_fetched(store):
+    await append(store, *range(5))
+    async with asyncio.timeout(20), store.subscriptions.subscribe("all", None, "sub") as consumer:
+        await consumer.nack(await anext(consumer), delay_ms=10)
+        assert [(await anext(consumer)).version for _ in range(5)] == [0, 1, 2, 3, 4]
+
+
+async def test_a_new_consumer_gets_other_streams_while_an_earlier_one_holds_its_events(store):
+    await append(store, 1, 2)
+    await store.subscriptions.create("all", None, "sub", strategy="by_stream")
+    await pull(store, 1, "first", most=1)
+    await append(store, 3, stream_id="other")
+    assert positions(await store.subscriptions.pull("sub", 9, 0, "second")) == [3]
+
+
 async def test_a_loop_can_acknowledge_more_events_together_than_one_pull_brings(store):
     await append(store, *range(150))
     async with asyncio.timeout(20), store.subscriptions.subscribe("all", None, "sub") as consumer:

@@ -14,6 +14,7 @@ from msgspec import structs
 import shoal
 from shoal.errors import Timeout
 from shoal.http.protocol.context import Call
+from shoal.types import ENDLESS_RETRIES
 from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster
 from tests.support.fixtures.consumers import leases, pull
 from tests.support.fixtures.tokens import add, bearer
@@ -200,7 +201,7 @@ async def test_a_token_for_some_streams_changes_no_other_subscription_through_a_
     resume()
     assert ((await call).status, (await call).code) == (403, "forbidden")
     left = (await leader.http.call("GET", f"{ONE}?consistency=local", headers=admin)).json
-    assert (left["type"], left["max_retries"], left["checkpoint"]) == ("all", 10, 0)
+    assert (left["type"], left["max_retries"], left["checkpoint"]) == ("all", ENDLESS_RETRIES, 0)
 
 
 @pytest.mark.slow

@@ -59,10 +59,11 @@ async def work(store, clock, failing, handled):
         clock.advance(30_000)
 
 
-async def test_streams_that_fail_for_good_hold_up_no_other_however_long_they_grow(monkeypatch):
+@pytest.mark.parametrize("replay_rows", [5, 2], ids=["few streams", "more streams than a page of replays"])
+async def test_streams_that_fail_for_good_hold_up_no_other_however_long_they_grow(monkeypatch, replay_rows):
     monkeypatch.setattr(delivery, "AHEAD_ITEMS", 20)
     monkeypatch.setattr(settlement, "SETTLED_AHEAD", 8)
-    monkeypatch.setattr(parked, "REPLAY_ROWS", 5)
+    monkeypatch.setattr(parked, "REPLAY_ROWS", replay_rows)
     store = MemoryStore("main", clock := FakeClock())
     await store.subscriptions.create("all", None, "sub", max_in_flight=10)
     handled = {}
@@ -129,6 +130,13 @@ async def test_a_stream_continues_over_http_only_for_a_pull_that_has_got_the_las
         assert [each["position"] for each in (first, second, third)] == [1, 2, 3]
 
 
+@pytest.mark.parametrize("header", ["Shoal-Request-Id", "Shoal-As-Of"])
+async def test_a_program_that_sends_a_header_of_shoals_client_gets_todays_defaults(tmp_path, header):
+    async with running_node(tmp_path) as node:
+        created = await node.call("PUT", "/v1/subscriptions/sub", {"type": "all"}, headers={header: "1"})
+        assert created.json["ordered"]
+
+
 async def test_a_subscription_without_a_consumer_stalls_and_its_remedies_end_that(tmp_path):
     clock = FakeClock()
 
@@ -174,3 +182,19 @@ async def test_below_level_10_a_stall_needs_a_consumer_and_no_pause_can_be_store
                 await store.subscriptions.update("sub", stall_after_ms=DAY_MS)
             with pytest.raises(InvalidRequest, match="shoal cluster confirm"):
                 await store.subscriptions.create("all", None, "new", stall_after_ms=DAY_MS)
+
+
+async def test_a_restart_brings_back_an_event_that_waited_for_its_retry_while_later_ones_were_settled(tmp_path):
+    async with started(tmp_path, FakeClock()) as node:
+        store = node.store("main")
+        await store.subscriptions.create("all", None, "sub", strategy="by_stream")
+        for stream_id in "aab":
+            await append(store, 1, stream_id=stream_id)
+        await store.subscriptions.nack("sub", leases(await store.subscriptions.pull("sub", 1, 0, "first")))
+        passing = await store.subscriptions.pull("sub", 9, 0, "second")
+        assert positions(passing) == [3]
+        assert await store.subscriptions.ack_leases("sub", leases(passing)) == 0
+    async with started(tmp_path, FakeClock()) as node:
+        handled = {}
+        await work(node.store("main"), FakeClock(), "", handled)
+        assert handled == {"a": [0, 1]}

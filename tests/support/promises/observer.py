@@ -118,7 +118,7 @@ class Observer:
         events: list[Event] = []
         with self.history.record("read", stream=stream) as call:
             if stream is None:
-                events = await streams.read_by_event_types([TYPE], None)
+                events = await streams.read_by_event_types([TYPE], None, allow_removed=True)
             else:
                 with suppress(StreamNotFound):  # For the checker, that is a read without events.
                     events = await streams.read(stream, count=10_000)
@@ -127,7 +127,7 @@ class Observer:
 
     async def follow(self, after: int, pause: Callable[[], Awaitable[None]]) -> None:
         """Tail the store until this is cancelled. The wait for each event is recorded as a call of its own."""
-        async with self.store.streams.tail(EventFilter(types=(TYPE,)), after) as tail:
+        async with self.store.streams.tail(EventFilter(types=(TYPE,)), after, allow_removed=True) as tail:
             while True:
                 with self.history.record("tail", after=after) as call:
                     if isinstance(event := await anext(tail), Event):
@@ -142,9 +142,8 @@ class Observer:
         """
         streams = self.store.streams
         with self.history.record("losses", given_back=given_back or None) as call:
-            events = (
-                await streams.read("$retention", count=None) if await streams.exists("$retention") else []
-            )
+            exists = await streams.exists("$retention")
+            events = await streams.read("$retention", count=None, allow_removed=True) if exists else []
             call.result = [
                 LossRecord(
                     (data["stream_id"], *data.get("other_streams", ())),

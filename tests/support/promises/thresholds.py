@@ -12,7 +12,7 @@ from unittest import mock
 SIZES: Final = {
     "model.delivery.ready_queues": ("SPARE_SORT_KEYS",),
     "model.delivery.settlement": ("SETTLED_AHEAD",),
-    "model.delivery.window": ("SPARE_DEADLINES", "REMOVED_ITEMS"),
+    "model.delivery.window": ("SPARE_DEADLINES",),
     "storage.engine.store_db": ("RECLAIM_ROWS",),
     "storage.queries.conditions": ("FIRST_RANGE",),
     "storage.queries.events": ("SCAN_ROWS", "SCOPED_POSITIONS"),

@@ -159,9 +159,8 @@ class World:
         ]
         own = [self._appended, self._hands, self._fails_write, self._stories()]
         if self._setting.hold_ms is not None:  # Only then does the age of an event matter.
-            own.append(
-                [self._clock.epoch_ms(), *(each.epoch_us for each in await self._store.streams.read_all())]
-            )
+            events = await self._store.streams.read_all(allow_removed=True)
+            own.append([self._clock.epoch_ms(), *(each.epoch_us for each in events)])
         return repr([memory, shown, await observer.read(), await observer.losses(), own])
 
     def _stories(self) -> list[tuple[Ref, list[str]]]:

@@ -283,7 +283,8 @@ async def _define_subscriptions(writer: Writer) -> None:
         "tagged": {"type": "tags", "selector": {"all": ["room:1", "indoors"]}, "max_in_flight": 7},
     }
     for name, definition in definitions.items():
-        await writer.call("PUT", f"subscriptions/{name}", definition, 201)
+        # The releases have different defaults, but must store the same.
+        await writer.call("PUT", f"subscriptions/{name}", {"ordered": False} | definition, 201)
 
 
 async def _change_everything(writer: Writer, run: int) -> None:

@@ -74,7 +74,7 @@ def test_an_odd_exception_fails_only_its_event(store, error):
             raise error
         consumer.stop()
 
-    with store.subscriptions.subscribe("all", None, "sub", max_retries=0) as consumer:
+    with store.subscriptions.subscribe("all", None, "sub", ordered=False, max_retries=0) as consumer:
         consumer.run(handle)
     assert [event.reason for event in store.subscriptions.parked("sub")] == [repr(error())]
 

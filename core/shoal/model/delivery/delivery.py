@@ -195,6 +195,11 @@ class Delivery:
         return len(self._window) + self._ranges.leased - self._transitions.in_flight - self._changes.settling
 
     @property
+    def backlog(self) -> int:
+        """Like `waiting`, but without up to `AHEAD_ITEMS` events that hold up their streams, and may do so for days."""
+        return self.waiting - (min(len(self._window.failed_ms), AHEAD_ITEMS) if self.options.ordered else 0)
+
+    @property
     def checkpoint(self) -> int:
         """The position up to which every matching event is durably acknowledged, skipped or parked."""
         return self._changes.checkpoint

@@ -94,7 +94,7 @@ class ParkedTable:
     @property
     def has_replays_to_load(self) -> bool:
         """Whether there may be further events to replay, and few enough events wait for delivery to load them."""
-        return self._delivery.replays_after is not None and self._delivery.waiting <= REPLAY_ROWS
+        return self._delivery.replays_after is not None and self._delivery.backlog <= REPLAY_ROWS
 
     async def load_replays(self) -> None:
         """Offer the events that are marked for replay to the `Delivery`, until many events wait for delivery."""

@@ -198,7 +198,7 @@ async def test_acks_that_expire_before_the_next_pull_do_not_end_the_run():
         subscriptions.ack_responses = [LeaseExpired(leases=["l1"])]
         handler.gates[1].set()
         await run_ready_tasks()
-        assert subscriptions.asked("ack")[:2] == [["l2"], ["l1"]]
+        assert subscriptions.asked("ack")[:2] == [["l2", "l1"], ["l2"]]
         assert handler.versions == [1, 2, 3]
         assert not task.done()
 

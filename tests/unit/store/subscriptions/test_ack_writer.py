@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import random
-from types import SimpleNamespace
+from types import MappingProxyType, SimpleNamespace
 from typing import Any
 
 import pytest
@@ -25,6 +25,7 @@ class Leaderless:
     name = "main"
     memory = SimpleNamespace(deletes=0)
     leadership = SimpleNamespace(term=1)
+    selector_changes = MappingProxyType[str, Any]({})
 
     @property
     def loop(self):

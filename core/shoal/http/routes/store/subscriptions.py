@@ -102,8 +102,10 @@ async def create(call: Call, query: NoQuery) -> web.StreamResponse:
     """Create a subscription. Also succeeds if it exists with the same definition."""
     sent = await call.decoded(bodies.SentSubscription)
     _check_own(call.access, sent.type, sent.selector)
-    # Only shoal's own client sends `REQUEST_ID`. A program keeps the defaults of the client that it was written for.
-    is_former_client = REQUEST_ID in call.request.headers and DEFAULTS not in call.request.headers
+    # A program keeps the defaults of the client that it was written for. Any program may send one of the first two
+    # headers, but shoal's client always sends both.
+    headers = call.request.headers
+    is_former_client = REQUEST_ID in headers and AS_OF in headers and DEFAULTS not in headers
     try:
         made, new = await call.store.subscriptions.create_or_find(
             call.subscription, sent.fields, _number(call, AS_OF), keeps_order=not is_former_client

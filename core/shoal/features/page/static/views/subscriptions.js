@@ -74,7 +74,7 @@ function progressCard({ type, selector }, stats, change) {
 
 function parkedCard(stats, { events, next }, change) {
 	if (!stats.parked)
-		return card("Parked events", hint("None. An event is parked when its consumers have failed too often."));
+		return card("Parked events", hint("None. An event is parked when it has no retries left."));
 	const actions = (suffix, what, query) =>
 		row(
 			confirmButton(
@@ -84,7 +84,7 @@ function parkedCard(stats, { events, next }, change) {
 			),
 			confirmButton(
 				`Skip${suffix}`,
-				`Consumers never get ${what} again. Skipped events leave this list, but stay in the store.`,
+				`Consumers never get ${what} again${query ? "" : ", nor those that keep failing and hold up their streams"}. Skipped events leave this list, but stay in the store.`,
 				() => change("parked/skip", { query }),
 			),
 		);
