@@ -346,3 +346,26 @@ async def test_a_forced_scavenge_at_a_follower_counts_no_event_in_flight(cluster
         await follower.call("POST", path, {"keep_versions": kept, "force": True, "require_snapshot": False})
     findings = await leader.node.node.store("main").subscriptions.progress.findings(lambda *_: True)
     assert [each.data["count"] for each in findings] == [1]
+
+
+@pytest.mark.slow
+async def test_a_batch_grows_in_order_through_a_follower_and_after_a_change_of_leader(
+    cluster: InProcessCluster,
+) -> None:
+    async def pull_after(lease: str) -> Any:
+        body = {"count": 1, "wait_ms": 5_000}
+        reply = await follower.call("POST", f"{ONE}/pull", body, headers={"Shoal-Received": lease})
+        (event,) = reply.json["events"]
+        return event
+
+    leader = await cluster.grow()
+    follower = cluster.up["n3"].http
+    await follower.call("PUT", ONE, ALL)
+    await follower.append("orders", 1, 2, 3)
+    held = [await pull_after("")]
+    held.append(await pull_after(held[-1]["lease"]))
+    await leader.change("transfer-leader", node_id="n2")
+    await eventually(lambda: follower.call("GET", f"{ONE}/stats"), lambda reply: reply.status == 200)
+    for _ in range(3):
+        held.append(await pull_after(held[-1]["lease"]))
+    assert [event["position"] for event in held] == [1, 2, 1, 2, 3]

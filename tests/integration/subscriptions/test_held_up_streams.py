@@ -133,7 +133,7 @@ async def test_a_stream_continues_over_http_only_for_a_pull_that_has_got_the_las
 @pytest.mark.parametrize("header", ["Shoal-Request-Id", "Shoal-As-Of"])
 async def test_a_program_that_sends_a_header_of_shoals_client_gets_todays_defaults(tmp_path, header):
     async with running_node(tmp_path) as node:
-        created = await node.call("PUT", "/v1/subscriptions/sub", {"type": "all"}, headers={header: "1"})
+        created = await node.call("PUT", "/v1/subscriptions/sub", {"type": "all"}, headers={header: "999"})
         assert created.json["ordered"]
 
 

@@ -70,6 +70,7 @@ class World:
         self._setting = setting
         self._clock = FakeClock()
         self._store = MemoryStore("main", self._clock)
+        self._store.history = "fixed"  # Leases depend on it, so a random one would make each state a new one.
         self.history = History(setting.options, self._clock.monotonic_ms)
         self._observer = Observer(self._store, self.history)
         self._appended = 0
