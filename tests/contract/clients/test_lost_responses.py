@@ -198,7 +198,7 @@ class Trial:
         )
         await store.snapshots.save("s", 0, {})
         await store.retention.set("y*", name="policy", max_count=1)
-        await store.subscriptions.create("all", None, "sub", backoff_ms=[3_600_000])
+        await store.subscriptions.create("all", None, "sub", backoff_ms=[3_600_000], ordered=False)
         await self.make(call("subscriptions.pull", "sub", 3))
         await self.make(call("subscriptions.nack", "sub", leases=[Lease(0)], action="park"))
         if method.startswith("alarms"):

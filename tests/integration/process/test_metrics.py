@@ -179,7 +179,7 @@ async def append_and_read(node: HttpNode) -> None:
 async def consume(node: HttpNode) -> None:
     """Of four events, ack one, park one, and hold one in its second delivery."""
     path = "subscriptions/billing"
-    await expect(201, node, "PUT", path, {"type": "stream", "selector": "meter"})
+    await expect(201, node, "PUT", path, {"type": "stream", "selector": "meter", "ordered": False})
     await expect(409, node, "PUT", path, {"type": "stream", "selector": "other"})  # no conflict of an append
     for route, fields in ("ack", {}), ("nack", {"action": "park"}), ("nack", {"delay_ms": 0}), ("", {}):
         pulled = await expect(200, node, "POST", f"{path}/pull", {"count": 1, "wait_ms": 10_000})

@@ -184,7 +184,9 @@ async def test_below_level_10_a_stall_needs_a_consumer_and_no_pause_can_be_store
                 await store.subscriptions.create("all", None, "new", stall_after_ms=DAY_MS)
 
 
-async def test_a_restart_brings_back_an_event_that_waited_for_its_retry_while_later_ones_were_settled(tmp_path):
+async def test_a_restart_brings_back_an_event_that_waited_for_its_retry_while_later_ones_were_settled(
+    tmp_path,
+):
     async with started(tmp_path, FakeClock()) as node:
         store = node.store("main")
         await store.subscriptions.create("all", None, "sub", strategy="by_stream")

@@ -247,7 +247,9 @@ class _Years:
             self.past.valid_tokens.append(token := make_token(role, random_bytes=self.random.randbytes)[1])
             await self.change_tokens(lambda file, token=token: file.keep(token))
         await self.work(25, "soft", "hard", "reborn", "trimmed", "logs")
-        await self.do(self.main.subscriptions.create("all", None, "mail", ack_timeout_ms=3_600_000))
+        await self.do(
+            self.main.subscriptions.create("all", None, "mail", ack_timeout_ms=3_600_000, ordered=False)
+        )
         await self.do(self.main.subscriptions.create("stream", "garden", "passing"))
         await self.do(self.main.retention.set("nothing-*", name="former", max_count=1))
 

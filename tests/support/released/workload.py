@@ -283,7 +283,7 @@ async def _define_subscriptions(writer: Writer) -> None:
         "tagged": {"type": "tags", "selector": {"all": ["room:1", "indoors"]}, "max_in_flight": 7},
     }
     for name, definition in definitions.items():
-        # The releases have different defaults, but must store the same.
+        # The later steps settle events behind a parked one.
         await writer.call("PUT", f"subscriptions/{name}", {"ordered": False} | definition, 201)
 
 

@@ -146,7 +146,7 @@ def test_a_subscription_asks_nothing_but_says_what_it_has_lost(shoal: Shell, wor
 
     async def consume() -> None:
         subscriptions = shoal.store.subscriptions
-        await subscriptions.create("stream", "attic", "mails")
+        await subscriptions.create("stream", "attic", "mails", ordered=False)
         first, second, third = (each.lease for each in await subscriptions.pull("mails", 3))
         await subscriptions.nack("mails", [second], "park")
         await subscriptions.ack_leases("mails", [first, third])

@@ -286,7 +286,7 @@ def test_an_invalid_setting_is_a_usage_error_and_changes_nothing(
 
 async def _park(directory: Path) -> None:
     async with package.open("main", directory) as store:
-        await store.subscriptions.create("stream", "b", "sub")
+        await store.subscriptions.create("stream", "b", "sub", ordered=False)
         for event in await store.subscriptions.pull("sub"):
             await store.subscriptions.nack("sub", [event.lease], "park", reason="too\nloud")
 
