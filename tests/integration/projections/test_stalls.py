@@ -18,6 +18,7 @@ from shoal.store.api.projections.catch_up import CatchUp
 from shoal.store.api.projections.runner import Runner
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
+from shoal.types import SubscriptionOptions
 from tests.support.fixtures import tokens
 from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.http_node import running_node
@@ -309,7 +310,9 @@ async def test_a_programs_own_subscription_of_that_name_keeps_its_rules(site, ca
     stored = await book(site.store)
     async with site.following(projection := ledger()):
         await site.wait(6)
-    assert (await seen(projection), await site.checkpoint(), await site.findings()) == (stored, 0, [])
+    assert (await seen(projection), await site.checkpoint()) == (stored, 0)
+    (stall,) = await site.findings()
+    assert stall.what.endswith("no consumer is connected")
     assert caplog.text.count("nobody watches") == 1
 
 
@@ -341,8 +344,7 @@ async def test_a_lesser_token_follows_with_one_warning_and_project_writes_nothin
 
 
 async def test_a_dead_follower_is_still_known_after_a_restart(tmp_path, monkeypatch):
-    for module in ("findings", "projection_progress"):
-        monkeypatch.setattr(f"shoal.store.subscriptions.{module}.STALLED_MS", 0)
+    monkeypatch.setattr(SubscriptionOptions, "stall_after_ms", 0)
     async with running_node(tmp_path) as node, shoal.connect(node.url) as store:
         async with followed(store, ledger(selection=EventFilter(("booked",), ("a",)))):
             await eventually(lambda: store.subscriptions.exists(NAME))
@@ -355,8 +357,7 @@ async def test_a_dead_follower_is_still_known_after_a_restart(tmp_path, monkeypa
 
 @pytest.mark.slow
 async def test_a_report_to_any_member_reaches_the_next_leader(tmp_path, monkeypatch):
-    for module in ("findings", "projection_progress"):
-        monkeypatch.setattr(f"shoal.store.subscriptions.{module}.STALLED_MS", 0)
+    monkeypatch.setattr(SubscriptionOptions, "stall_after_ms", 0)
     async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         await cluster.grow()
         await cluster.restore_leader("n1")
