@@ -18,7 +18,7 @@ SUBSCRIPTION = "mails"
 
 
 def subscribe(store: shoal.Store) -> Consumer:
-    """Return the consumer for `send`. Each order keeps its sequence, so no receipt overtakes a confirmation that has failed."""
+    """Return the consumer for `send`. It keeps each stream in order, so no receipt overtakes a confirmation."""
     return store.subscriptions.subscribe("event_pattern", ORDERS, SUBSCRIPTION)
 
 

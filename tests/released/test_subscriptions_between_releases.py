@@ -48,5 +48,6 @@ async def test_a_new_subscription_keeps_its_order_and_its_retries_after_going_ba
         assert await store.subscriptions.list() == [queue, made]
         assert await store.subscriptions.create("all", None, "sub") == made
         for _ in range(13):
-            assert positions(failing := await pull(store, 1)) == [1]
+            failing = await pull(store, 1)
+            assert positions(failing) == [1]
             await store.subscriptions.nack("sub", leases(failing))
