@@ -321,7 +321,7 @@ def test_parked_events_are_listed_and_replayed(tmp_path: Path) -> None:
     assert (event["version"], event["attempt"]) == (0, 2)
     assert shell.json("subscription", "replay", "sub", "--position", "1") == {"replayed": 0}
     assert shell.json("subscription", "skip", "sub", "--position", "1") == {"skipped": 0}
-    assert shell("subscription", "skip", "sub").stdout == "skipped 1 parked event of sub\n"
+    assert shell("subscription", "skip", "sub").stdout == "skipped 1 event of sub\n"
 
 
 def test_a_selector_is_refused_if_it_matches_nothing_or_skips_events_without_force(shoal: Shell) -> None:

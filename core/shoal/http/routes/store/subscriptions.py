@@ -104,8 +104,8 @@ async def create(call: Call, query: NoQuery) -> web.StreamResponse:
     _check_own(call.access, sent.type, sent.selector)
     # A program keeps the defaults of the client that it was written for. Any program may send one of the first two
     # headers, but shoal's client always sends both.
-    headers = call.request.headers
-    is_former_client = REQUEST_ID in headers and AS_OF in headers and DEFAULTS not in headers
+    given = call.request.headers
+    is_former_client = REQUEST_ID in given and AS_OF in given and DEFAULTS not in given
     try:
         made, new = await call.store.subscriptions.create_or_find(
             call.subscription, sent.fields, _number(call, AS_OF), keeps_order=not is_former_client
