@@ -75,7 +75,7 @@ async def test_an_event_that_always_crashes_the_node_is_parked_and_its_neighbour
     poison, retries = 2, 3
     async with opened(small(directory)) as node:
         await append(node, 3)
-        await node.store("main").subscriptions.create("all", None, "sub", max_retries=retries)
+        await node.store("main").subscriptions.create("all", None, "sub", max_retries=retries, ordered=False)
     for run_number in range(1, 20):
         async with opened(small(directory)) as node:
             subscriptions = node.store("main").subscriptions
