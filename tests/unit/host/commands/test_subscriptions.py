@@ -286,7 +286,7 @@ def test_an_invalid_setting_is_a_usage_error_and_changes_nothing(
 
 async def _park(directory: Path) -> None:
     async with package.open("main", directory) as store:
-        await store.subscriptions.create("stream", "b", "sub")
+        await store.subscriptions.create("stream", "b", "sub", ordered=False)
         for event in await store.subscriptions.pull("sub"):
             await store.subscriptions.nack("sub", [event.lease], "park", reason="too\nloud")
 
@@ -321,7 +321,7 @@ def test_parked_events_are_listed_and_replayed(tmp_path: Path) -> None:
     assert (event["version"], event["attempt"]) == (0, 2)
     assert shell.json("subscription", "replay", "sub", "--position", "1") == {"replayed": 0}
     assert shell.json("subscription", "skip", "sub", "--position", "1") == {"skipped": 0}
-    assert shell("subscription", "skip", "sub").stdout == "skipped 1 parked event of sub\n"
+    assert shell("subscription", "skip", "sub").stdout == "skipped 1 event of sub\n"
 
 
 def test_a_selector_is_refused_if_it_matches_nothing_or_skips_events_without_force(shoal: Shell) -> None:
