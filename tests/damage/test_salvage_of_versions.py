@@ -68,7 +68,7 @@ class Salvaged:
         return next(each for each in self.document["stores"] if each["name"] == "main")
 
     async def amounts(self, stream_id: str) -> list[int | None]:
-        events = await self.store.streams.read(stream_id)
+        events = await self.store.streams.read(stream_id, allow_removed=True)
         return [None if each.lost else each.data["balance"]["$sum"] for each in events]
 
     async def require_refusal(self, stream_id: str) -> None:

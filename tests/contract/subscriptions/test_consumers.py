@@ -146,7 +146,7 @@ async def test_a_pool_handles_everything_and_parks_what_keeps_failing(store):
     async def all_settled() -> None:
         await eventually(lambda: checkpoint(store), at_least(100))
 
-    options = {"pool_size": 4, "max_retries": 1, "backoff_ms": [1]}
+    options = {"pool_size": 4, "max_retries": 1, "backoff_ms": [1], "ordered": False}
     async with asyncio.timeout(30), store.subscriptions.subscribe("all", None, "sub", **options) as consumer:
         running = asyncio.create_task(consumer.run(handle))
         await all_settled()

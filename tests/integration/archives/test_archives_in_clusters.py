@@ -38,7 +38,7 @@ async def test_every_node_needs_the_archive_and_a_new_leader_continues_it(
             await cluster.restore_leader("n2")
             await store.retention.set("s", max_count=5, archive="usb")
             await second.node.node.store("main").retention.enforce()
-            kept = archived(one, two) + await store.streams.read("s")
+            kept = archived(one, two) + await store.streams.read("s", allow_removed=True)
             assert [event.event_id for event in kept] == [event.event_id for event in stored]
             assert [event.version for event in archived(two)] == [*range(8, 15)]
         (one / MARKER).unlink()

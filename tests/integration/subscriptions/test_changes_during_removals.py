@@ -57,7 +57,7 @@ async def reset(subscriptions, name):
 
 
 async def readable(store, name):
-    return len(await store.streams.read(name)) if await store.streams.exists(name) else 0
+    return len(await store.streams.read(name, allow_removed=True)) if await store.streams.exists(name) else 0
 
 
 async def recorded(store, name):

@@ -230,8 +230,8 @@ async def test_leaving_parked_events_and_stats(clients):
         assert await subscriptions.stats("sub") == stats
         assert sent(node) == [
             ("POST", "/sub/leave", {"consumer": "me"}),
-            ("GET", "/sub/parked", {"after": "0", "limit": "100"}),
-            ("GET", "/sub/parked", {"after": "9", "limit": "99"}),
+            ("GET", "/sub/parked", {"after": "0", "limit": "10001"}),
+            ("GET", "/sub/parked", {"after": "9", "limit": "10000"}),
             ("GET", "/sub/parked", {"after": "3", "limit": "1"}),
             ("POST", "/sub/parked/replay", {}),
             ("POST", "/sub/parked/replay", {"limit": "7"}),

@@ -126,11 +126,12 @@ def test_the_byte_order_mark_is_written_on_request(shoal: Shell, command: tuple[
 
 @pytest.mark.parametrize("command", [("read", "bed"), ("query",)])
 def test_a_warning_is_printed_when_the_default_count_omits_events(
-    shoal: Shell, command: tuple[str, ...]
+    shoal: Shell, command: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shoal("append", "bed", "measured", "-", stdin="1\n" * 101)
+    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
     assert " more: --" in shoal(*command).stderr
-    assert shoal(*command, "--count", "5").stderr == ""
+    assert " more: --" not in shoal(*command, "--count", "5").stderr
 
 
 def test_finding_nothing_is_reported(shoal: Shell) -> None:

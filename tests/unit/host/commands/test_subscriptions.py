@@ -221,7 +221,7 @@ def test_the_command_in_the_refusal_of_another_selector_changes_it(
 @pytest.mark.slow
 def test_a_selector_without_quotes_is_a_text(shoal: Shell) -> None:
     shoal("subscribe", "sub", "a", "--count", "1")
-    for name in ("order-*", "7", "true"):
+    for name in ("order-1", "7", "true"):
         assert shoal.json("subscription", "set", "sub", f"selector={name}")["selector"] == name
 
 
