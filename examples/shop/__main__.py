@@ -9,7 +9,7 @@ from pathlib import Path
 
 import shoal
 
-from .projection import PlacedAgain, sales
+from .projection import sales
 from .service import running
 from .simulation import simulate
 
@@ -70,7 +70,7 @@ def main() -> None:
                 discard_tables=arguments.discard_tables,
             )
         )
-    except* (shoal.ShoalError, OSError, PlacedAgain) as errors:
+    except* (shoal.ShoalError, OSError) as errors:
         error = errors.exceptions[0]
         sys.exit("\n".join([f"The shop has failed: {error}", *getattr(error, "__notes__", ())]))
 

@@ -16,10 +16,6 @@ ON CONFLICT DO UPDATE SET quantity = quantity + excluded.quantity, cents = cents
 """
 
 
-class PlacedAgain(Exception):
-    """An order's events have come a second time, and would count twice."""
-
-
 def tables_at(path: Path) -> Tables:
     """Return the projection. Raise its revision when `_reset` or `_apply` changes."""
     selection = shoal.EventFilter(stream_pattern=ORDERS)
@@ -40,13 +36,7 @@ def _apply(database: Connection, event: shoal.Event) -> None:
     match decode(event):
         case Placed(customer, article, quantity, cents):
             row = (event.stream_id, customer, article, quantity, cents)
-            if not database.execute(
-                "INSERT OR IGNORE INTO orders VALUES (?, NULL, NULL, ?, ?, ?, ?)", row
-            ).rowcount:
-                raise PlacedAgain(
-                    f"{event.stream_id} is in the tables already. If you have undone its delete, start the shop once "
-                    "with --discard-tables"
-                )
+            database.execute("INSERT INTO orders VALUES (?, NULL, NULL, ?, ?, ?, ?)", row)
         case Paid():
             database.execute(_ADD_SALE, (event.stream_id,))
     update = "UPDATE orders SET version = ?, status = ? WHERE id = ?"

@@ -163,7 +163,7 @@ def test_an_order_that_was_deleted_from_three_nodes_comes_back_without_a_second_
         refused = subprocess.run(
             command, cwd=ROOT, env=owner.environ, capture_output=True, text=True, check=False
         )
-        assert (refused.returncode, "--discard-tables" in refused.stderr, "Traceback" in refused.stderr) == (
+        assert (refused.returncode, "discard_tables" in refused.stderr, "Traceback" in refused.stderr) == (
             1,
             True,
             False,

@@ -268,12 +268,12 @@ async def test_no_loss_is_recorded_and_retention_waits_only_on_request(site, hol
     await book(store, "account-bob")
     await store.streams.delete("account-bob")
     await shorten(store, "account-ada")
-    assert len(await store.streams.read("account-ada")) == (3 if holds else 1)
+    assert len(await store.streams.read("account-ada", allow_removed=True)) == (3 if holds else 1)
     assert ((await store.subscriptions.stats(NAME)).holds_after is not None) == holds
     site.clock.advance(11 * MINUTE_MS)
     await book(store)
     await shorten(store, "account-ada")
-    assert len(await store.streams.read("account-ada")) == 1
+    assert len(await store.streams.read("account-ada", allow_removed=True)) == 1
     assert not await store.streams.exists("$retention")
 
 

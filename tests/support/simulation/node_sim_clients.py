@@ -7,6 +7,7 @@ import random
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
 from contextvars import copy_context
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -281,6 +282,7 @@ class Consumers:
         """Whether the consumers ack every event that they receive."""
         self.had: Counter[int] = Counter()
         self.acking: set[int] = set()
+        self.holders: dict[int, tuple[str, int]] = {}
         self.acked: list[tuple[int, int, int]] = []
         """(time, term, checkpoint) of each successful ack."""
         self.places: defaultdict[str, dict[int, int]] = defaultdict(dict)
@@ -322,11 +324,12 @@ class Consumers:
         client_network, rng = self.client_network, random.Random(self.client_network.rng.getrandbits(64))
         consumer = f"{self.name}-{number}"
         host = rng.choice(client_network.nodes)
+        received = ""
         while not until():
             await asyncio.sleep(rng.random() * 2 * pause_s)
             begun_us = client_network.now_us()
             try:
-                events, term = await client_network.call(host, lambda node: self._pull(node, consumer))
+                events, term = await client_network.call(host, partial(self._pull, consumer, received))
             except NotFound:
                 host = rng.choice(client_network.nodes)
                 continue
@@ -337,28 +340,29 @@ class Consumers:
             client_network.trace(
                 f"{consumer} {host.board} pulled {[e.position for e in events]} in term {term}"
             )
-            self._check_invariants(events, term, begun_us)
+            self._check_invariants(events, consumer, term, begun_us)
+            received = events[-1].lease if events else received
             if events and (self.careful or rng.random() < 0.9):
                 count = len(events) if self.careful else rng.randint(1, len(events))
                 await self._ack(host, events[:count])
 
-    async def _pull(self, node: Node, consumer: str) -> tuple[list[Delivered], int]:
+    async def _pull(self, consumer: str, received: str, node: Node) -> tuple[list[Delivered], int]:
         term = node.driver.term
-        events = await node.store(STORE).subscriptions.pull(self.name, 20, 100, consumer)
+        events = await node.store(STORE).subscriptions.pull(self.name, 20, 100, consumer, received=received)
         return events, term
 
-    def _check_invariants(self, events: list[Delivered], term: int, begun_us: int) -> None:
+    def _check_invariants(self, events: list[Delivered], consumer: str, term: int, begun_us: int) -> None:
         settled = max((c for at, of, c in self.acked if at < begun_us and of < term), default=0)
-        batch: set[int] = set()
         for event in events:
-            batch.add(event.position)
+            self.holders[event.position] = consumer, term
             self.client_network.tally["delivered"] += 1
             self.had[event.position] += 1
             places = self.places[event.stream_id]
             places[event.version] = event.position
             if event.position <= settled:
                 self._violated(f"{event.position} was delivered in term {term}, settled was {settled}")
-            before = [p for v, p in places.items() if v < event.version and p not in self.acking | batch]
+            unacked = [p for v, p in places.items() if v < event.version and p not in self.acking]
+            before = [p for p in unacked if self.holders[p] != (consumer, term)]
             if before and event.stream_id != DELETED:
                 self._violated(f"{event.stream_id}@{event.version} was delivered before {before} was acked")
 
