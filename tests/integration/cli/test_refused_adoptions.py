@@ -68,7 +68,7 @@ async def test_what_exceeds_a_limit_of_the_cluster_is_found_first(alone, cluster
 
 async def test_a_directory_that_cannot_be_moved_is_not_copied(alone, cluster, monkeypatch):
     leader = await cluster.grow(1)
-    monkeypatch.setattr(Path, "is_mount", lambda path: path == alone)
+    monkeypatch.setattr("os.path.ismount", lambda path: path == alone)
     assert "cannot be moved aside" in await refusal(alone, leader.http)
 
 

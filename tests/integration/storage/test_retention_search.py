@@ -24,7 +24,7 @@ NAMES = ["a", "s-0", "s-1", "s-2", "s-3", "s-4", "s-é", "t"]
 
 async def change(store: Any, clock: FakeClock, random: Random) -> None:
     name, kind = random.choice(NAMES), random.randrange(10)
-    kept = await store.streams.read(name) if await store.streams.exists(name) else []
+    kept = await store.streams.read(name, allow_removed=True) if await store.streams.exists(name) else []
     if kind < 5 or not kept:
         shifts_ms = random.choices([0, 0, 0, -500 * MINUTE_MS, 500 * MINUTE_MS], k=random.randint(1, 9))
         times = [timestamp((clock.epoch_ms() + each) * 1_000) for each in shifts_ms]

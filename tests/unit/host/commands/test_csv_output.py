@@ -129,9 +129,9 @@ def test_a_warning_is_printed_when_the_default_count_omits_events(
     shoal: Shell, command: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shoal("append", "bed", "measured", "-", stdin="1\n" * 101)
+    assert shoal(*command, "--count", "5").stderr == ""
     monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
     assert " more: --" in shoal(*command).stderr
-    assert " more: --" not in shoal(*command, "--count", "5").stderr
 
 
 def test_finding_nothing_is_reported(shoal: Shell) -> None:
