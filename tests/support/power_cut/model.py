@@ -43,6 +43,7 @@ class State(NamedTuple):
     """A store's state, without the events themselves. Two equal states stand for the same point in its history.
 
     `removed` holds the highest position that was scavenged: in the whole store, for each event type, and for each tag.
+    Under a stream's name, it holds the last position at which deleted events have returned to that stream.
     """
 
     position: int
@@ -100,6 +101,9 @@ class Model:
         if not write.events:
             same("version of nothing appended", int(result), before.actual)
             return
+        deleted = self._events_between(write.stream_id, 0, before.recreated_from)
+        if {event.event_id for _, event in deleted if event.event_id} & {event.event_id for event in write.events}:
+            self.removed["any", write.stream_id] = len(self.events) + len(write.events)
         version = before.version
         for event in write.events:
             version += 1
