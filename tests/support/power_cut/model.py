@@ -102,7 +102,9 @@ class Model:
             same("version of nothing appended", int(result), before.actual)
             return
         deleted = self._events_between(write.stream_id, 0, before.recreated_from)
-        if {event.event_id for _, event in deleted if event.event_id} & {event.event_id for event in write.events}:
+        if {event.event_id for _, event in deleted if event.event_id} & {
+            event.event_id for event in write.events
+        }:
             self.removed["any", write.stream_id] = len(self.events) + len(write.events)
         version = before.version
         for event in write.events:
