@@ -13,11 +13,14 @@ from shoal.model.machine.commands import (
     AppendAndSave,
     AppendExtended,
     AppendSkipping,
+    ChangePausingSelector,
+    ChangePausingSubscription,
     ChangeSelector,
     ChangeSubscription,
     ChangeTokens,
     Command,
     CorrectTimes,
+    CreatePausingSubscription,
     CreateStore,
     CreateSubscription,
     CutSkippingRollUps,
@@ -58,6 +61,7 @@ from shoal.types import (
     STREAM_EXISTS,
     ArchivingPolicy,
     Condition,
+    PausingOptions,
     Query,
     QueryItem,
     RetentionPolicy,
@@ -110,6 +114,7 @@ def entries(generation_of: Callable[[str], int]) -> Iterator[list[Command]]:
     yield from _level_five()
     yield from _level_six()
     yield from _level_nine()
+    yield from _level_ten()
     other = Append("second", [Write("s", ANY_VERSION, [event(1)])])
     yield [other, other, CreateStore(MAIN), DropStore("second")]
     yield [other, DropStore("never made")]
@@ -353,3 +358,12 @@ def _level_nine() -> Iterator[list[Command]]:
     for selector in (b'"a-*"', b'"b-*"'):
         definition = Definition("event_pattern", selector, 2)
         yield [create_for_output(MAIN, "central", definition, RecreateSubscription)]
+
+
+def _level_ten() -> Iterator[list[Command]]:
+    named, sales = ["stall_after_ms"], Definition("event_type", b'["sold"]', "end")
+    daily, weekly = PausingOptions(stall_after_ms=86_400_000), PausingOptions(stall_after_ms=604_800_000)
+    yield [CreatePausingSubscription(MAIN, "report", sales, each, named) for each in (daily, daily, weekly)]
+    names = ("report", "report", "unknown")
+    yield [ChangePausingSubscription(MAIN, name, weekly, named) for name in names]
+    yield [ChangePausingSelector(MAIN, name, daily, named, selector=b'["sold","returned"]') for name in names]

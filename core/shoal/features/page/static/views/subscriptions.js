@@ -73,8 +73,7 @@ function progressCard({ type, selector }, stats, change) {
 }
 
 function parkedCard(stats, { events, next }, change) {
-	if (!stats.parked)
-		return card("Parked events", hint("None. An event is parked when it has no retries left."));
+	if (!stats.parked) return card("Parked events", hint("None. An event is parked when it has no retries left."));
 	const actions = (suffix, what, query) =>
 		row(
 			confirmButton(
