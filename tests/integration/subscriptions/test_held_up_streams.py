@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 import shoal
 from shoal.base.findings import one_per_cause
-from shoal.errors import InvalidRequest
+from shoal.errors import InvalidRequest, Timeout
 from shoal.model.delivery import delivery, settlement
 from shoal.node.node import Dependencies
 from shoal.store.subscriptions import parked
@@ -128,6 +128,23 @@ async def test_a_stream_continues_over_http_only_for_a_pull_that_has_got_the_las
         assert await pull(first) == []  # as if the response with the second event had been lost
         (third,) = await pull(second)
         assert [each["position"] for each in (first, second, third)] == [1, 2, 3]
+
+
+async def test_a_stream_continues_after_a_refused_extension_but_not_after_a_lost_one(tmp_path, monkeypatch):
+    async def lose(*_):
+        raise Timeout("the response was lost")
+
+    async with running_node(tmp_path) as node, shoal.connect(node.url) as store:
+        await store.subscriptions.create("all", None, "sub")
+        await node.append("s", 1, 2, 3)
+        held = await store.subscriptions.pull("sub", 1)
+        with pytest.raises(InvalidRequest):
+            await store.subscriptions.extend("sub", ["no lease"])
+        assert positions(await store.subscriptions.pull("sub", 1)) == [2]
+        monkeypatch.setattr(store.subscriptions, "_settle", lose)
+        with pytest.raises(Timeout):
+            await store.subscriptions.extend("sub", leases(held))
+        assert await store.subscriptions.pull("sub", 1) == []
 
 
 @pytest.mark.parametrize("header", ["Shoal-Request-Id", "Shoal-As-Of"])
