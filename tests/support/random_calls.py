@@ -44,6 +44,7 @@ PARTS = {
     "retention": api.Retention,
     "causation": api.Causation,
 }
+_GAP_FIELDS = ("removed_through", "removals")
 _SHARED = {"subscribe", "to_dot", "to_mermaid"}
 """Methods that send nothing themselves, and are the same code in every store."""
 METHODS = {"aggregate": api.Store.aggregate, "series": api.Store.series} | {
@@ -352,7 +353,8 @@ class Caller:
             more = await read(**call.named | {"after": page.next, "count": count - len(page.events)})
             if more.next == page.next:
                 break
-            page = msgspec.structs.replace(more, events=[*page.events, *more.events])
+            gap = {name: getattr(more if more.removed_through else page, name) for name in _GAP_FIELDS}
+            page = msgspec.structs.replace(more, events=[*page.events, *more.events], **gap)
         return page
 
     def _lease(self, given: Any) -> Any:
