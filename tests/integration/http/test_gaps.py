@@ -77,6 +77,13 @@ async def test_a_token_is_judged_by_its_own_streams(tmp_path):
         with pytest.raises(BeginningRemoved) as raised:
             await store.streams.read_all()
         assert raised.value.facts["position"] == 2
+        # The response must not reveal which types the other streams have lost.
+        await append(owner, "secret", 3, "fired")
+        await keep(owner, "secret", 1)
+        lost, unknown = [
+            await store.streams.read_events(EventFilter(types=(name,))) for name in ("fired", "hired")
+        ]
+        assert lost == unknown
 
 
 async def test_a_slow_tail_that_retention_overtakes_raises_after_the_events_before_the_gap(tmp_path):
