@@ -88,7 +88,7 @@ class Engine:
             mkdir -p ../base/{{etc,usr/local/bin}}; ln -s /usr/bin/python3 ../base/usr/local/bin/python
             printf '[global]\\nno-index = true\\nfind-links = /wheels\\n' >../base/etc/pip.conf
             tar -c -C '{BUILD}/debian' . -C '{BUILD}' wheels -C "$PWD/../base" etc/pip.conf usr/local/bin/python |
-                podman import --change ENV=PATH=/usr/local/bin:/usr/sbin:/usr/bin - python:3.11-slim-bookworm
+                podman import --change ENV=PATH=/usr/local/bin:/usr/sbin:/usr/bin - python:3.14-slim-bookworm
         """)
 
     @contextmanager

@@ -16,7 +16,7 @@ def place(tmp_path: Path) -> Path:
     """Create a minimal checkout for running `make`, in a directory whose name contains a space."""
     place = tmp_path / "my boards"
     place.mkdir()
-    for name in ("Makefile", "constraints.txt", "pyproject.toml"):
+    for name in (".python-version", "Makefile", "constraints.txt", "pyproject.toml"):
         (place / name).symlink_to(ROOT / name)
     return place
 

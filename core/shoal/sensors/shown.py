@@ -193,8 +193,9 @@ def shown(stream: LatestStream, said: StreamDescription, override: Override) -> 
     ]
     fields = sorted(_told_apart(fields, override), key=lambda each: (each.diagnostic, each.rank))
     title, group, device = heading(stream.stream_id, said, override)
+    known: dict[str, Any] = asdict(stream) | {"fields": _with_silence(fields, stream)}
     return ShownStream(
-        **asdict(stream) | {"fields": _with_silence(fields, stream)},
+        **known,
         title=title,
         group=group,
         hidden=bool(override.hidden),

@@ -133,7 +133,7 @@ def _opened(file: Path | BinaryIO) -> AbstractContextManager[BinaryIO]:
 def _describe(file: Path | BinaryIO) -> tuple[str, int]:
     with _opened(file) as source:
         source.seek(0)
-        sha256 = hashlib.file_digest(source, "sha256").hexdigest()  # type: ignore[arg-type]  # it has `readinto`
+        sha256 = hashlib.file_digest(source, "sha256").hexdigest()  # type: ignore[call-overload]  # it has `readinto`
         if source.tell() == 0:
             raise Failure(f"{file} is empty", USAGE)
         return sha256, source.tell()

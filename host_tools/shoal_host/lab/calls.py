@@ -73,7 +73,7 @@ class Call:
         self._url = f"{self._node.url}/v1/stores/{caller.store}"
         self._node_id = self._node.node_id
         self._recorder = caller.recorder
-        self._fields = fields | {"kind": kind, "client": caller.name}
+        self._fields: dict[str, Any] = fields | {"kind": kind, "client": caller.name}
         self._number = self._recorder.number()
         self._invoked_us = self._recorder.now_us()
         self.responded = True

@@ -166,7 +166,7 @@ def _replacement(rng: random.Random, nodes: int, *, jetstream: bool) -> Fault:
     # Two members have no quorum once one is killed, and a full cluster has no room for another member.
     removed_first = rng.random() < 0.5 or not 2 < nodes < MEMBERS_MAX
     # "new name" is listed twice, so half of the successors get a new name.
-    successor = rng.choice(("new name", *get_args(Successor)))
+    successor: Successor = rng.choice(("new name", *get_args(Successor)))
     return Fault("replace", rng.choice((0, None)), successor=successor, removed_first=removed_first)
 
 

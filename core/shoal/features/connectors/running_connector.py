@@ -202,7 +202,8 @@ class RunningConnector:
 
     async def view(self) -> Input | Output:
         """Return the connector's definition and status for API responses, with the URL's secrets hidden."""
-        fields = asdict(self.definition) | {"url": hide_secrets(self.definition.url)}
+        fields = asdict(self.definition)
+        fields["url"] = hide_secrets(self.definition.url)
         view = Input if isinstance(self.definition, InputDefinition) else Output
         status = await self.status()
         warnings = [*status.warnings, *warnings_about(self.definition)]

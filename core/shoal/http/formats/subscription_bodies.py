@@ -279,12 +279,14 @@ class StoredSubscription(msgspec.Struct, frozen=True, kw_only=True):
 
 def stored(subscription: Subscription) -> StoredSubscription:
     """Convert a subscription to a response body."""
+    options = msgspec.structs.asdict(subscription.options)
+    options[PAUSE] = subscription.options.stall_after_ms
     return StoredSubscription(
         name=subscription.name,
         type=subscription.type,
         selector=subscription.selector,
         start_from=subscription.start_from,
-        **msgspec.structs.asdict(subscription.options) | {PAUSE: subscription.options.stall_after_ms},
+        **options,
         checkpoint=subscription.checkpoint,
         created=timestamp(subscription.created_us),
     )

@@ -47,7 +47,7 @@ def without_board_readings(selection: EventFilter) -> EventFilter:
     """Return a copy of `selection` that excludes the readings that the agent records about its board."""
     # Default to the pattern `*`, because any stream pattern switches on a limit on the rows scanned per page. Without
     # that limit, filling a page could take very long if nearly all events are board readings.
-    changes = {"board_readings": False, "stream_pattern": selection.stream_pattern or "*"}
+    changes: dict[str, Any] = {"board_readings": False, "stream_pattern": selection.stream_pattern or "*"}
     return ScopedFilter(**msgspec.structs.asdict(selection) | changes)
 
 

@@ -680,7 +680,8 @@ def unproven(connection: apsw.Connection, rows: Sequence[Any], last: dict[int, A
     # The scan that read `rows` did not use the keys in the B-tree's inner pages. Only a search shows damage there.
     sql = "SELECT value FROM json_each(?) LEFT JOIN event ON position = value WHERE position IS NULL"
     suspects = [at for (at,) in select(sql, [row[0] for row in rows])]
-    for row in rows if has_times(connection) else [(*row, None) for row in rows]:
+    timed: Sequence[Any] = rows if has_times(connection) else [(*row, None) for row in rows]
+    for row in timed:
         # These are the columns of the table `event`. `at` is the position, `kind` the type, `key` the event id, `us`
         # the store's timestamp, `read_us` the clock's reading, and `when` the sender's time. A `form` is a media type.
         at, stream, version, kind, key, own, us, read_us, data, form, meta, meta_form, tags, chain, when = row

@@ -139,8 +139,9 @@ def test_a_cyclic_value_is_refused() -> None:
 
 
 def test_a_value_far_too_deep_is_refused() -> None:
+    # From Python 3.14 on, only the size of the stack limits a recursion in C, and 100,000 levels fit.
     with pytest.raises(InvalidRequest, match="nested too deeply"):
-        encode_value(nested(100_000), msgspec.structs.replace(LIMITS, depth=1_000_000))
+        encode_value(nested(900_000), msgspec.structs.replace(LIMITS, depth=1_000_000))
 
 
 @pytest.mark.parametrize("value", [b"\x00\xff", bytearray(b"\x00\xff"), memoryview(b"\x00\xff")])

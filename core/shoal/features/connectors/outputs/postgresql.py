@@ -118,7 +118,8 @@ class Postgresql:
             )
             await self._prepare_table(connection, user)
             with _translated_errors({DENIED: f"run GRANT EXECUTE ON FUNCTION pg_control_system() TO {user}"}):
-                self._table_id = await connection.fetchval(FIND_ID, self._table.name)
+                table_id: str = await connection.fetchval(FIND_ID, self._table.name)
+            self._table_id = table_id
             await connection.execute("COMMIT")
         return self._table_id
 

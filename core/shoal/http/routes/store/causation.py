@@ -183,7 +183,8 @@ async def chain(call: Call, query: ChainRead) -> web.StreamResponse:
     found = await _causation(call, query.stream).get_chain(
         call.ids["event_id"], query.stream, limit=query.limit, consistency="local"
     )
-    fields = msgspec.structs.asdict(found) | {"events": [_traced(call, each) for each in found]}
+    fields = msgspec.structs.asdict(found)
+    fields["events"] = [_traced(call, each) for each in found]
     return call.respond_with_data(CausationChain(**fields))
 
 
@@ -204,7 +205,8 @@ async def graph(call: Call, query: GraphRead) -> web.StreamResponse:
         call.ids["event_id"], query.stream, limit=query.limit, consistency="local"
     )
     if query.format == "json":
-        fields = msgspec.structs.asdict(found) | {"nodes": [_traced(call, each) for each in found.nodes]}
+        fields = msgspec.structs.asdict(found)
+        fields["nodes"] = [_traced(call, each) for each in found.nodes]
         return call.respond_with_data(CausationGraph(**fields))
     text = await asyncio.to_thread(to_dot if query.format == "dot" else to_mermaid, found)
     media = negotiation.TEXT if call.media in negotiation.PLAIN else call.media
