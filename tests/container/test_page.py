@@ -40,7 +40,10 @@ class Owner:
 
     def is_ready(self):
         with suppress(OSError):
-            return bool(self.call("/readyz"))
+            try:
+                return bool(self.call("/readyz"))
+            except HTTPError as error:
+                error.close()
         return False
 
     def append(self):

@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable
 from inspect import iscoroutine
 from typing import Any
+from urllib.error import HTTPError
 
 TIMEOUT_S = 60
 """Only a failing test waits this long, so the limit leaves room for a very busy machine."""
@@ -83,6 +84,8 @@ def eventually_sync(
                 return last
         except ignoring as error:
             last = error
+            if isinstance(error, HTTPError):  # It is an open response too.
+                error.close()
         waited_s = time.monotonic() - began_s
         if waited_s >= timeout_s:
             raise NeverHeld(timeout_s, last, details())

@@ -7,6 +7,7 @@ size.
 
 from __future__ import annotations
 
+import ctypes
 import hashlib
 import os
 import struct
@@ -27,6 +28,7 @@ SEGMENT_BYTES: Final = 8 * MIB
 WINDOW_BYTES: Final = 16 * MIB
 
 _BUNDLE_BYTES: Final = 1024 * MIB
+_MFD_CLOEXEC: Final = 1
 _MISMATCH: Final = "it was made for another build than the one that is running, or it is damaged"
 
 
@@ -111,10 +113,7 @@ def _window(header: Header, boot: Path, root: Path, offset: int) -> Iterator[byt
 
 def _apply_patch(patch: Iterator[bytes], window: Iterator[bytes], size: int, output: BinaryIO) -> None:
     # zstd needs regular files. Creating them in memory avoids wear on the card.
-    with (
-        os.fdopen(os.memfd_create("patch"), "w+b") as patch_file,
-        os.fdopen(os.memfd_create("window"), "w+b") as window_file,
-    ):
+    with _memory_file() as patch_file, _memory_file() as window_file:
         for file, chunks in ((patch_file, patch), (window_file, window)):
             file.writelines(chunks)
             file.flush()
@@ -132,6 +131,14 @@ def _apply_patch(patch: Iterator[bytes], window: Iterator[bytes], size: int, out
     if zstd.returncode != 0 or len(segment) != size:
         raise ValueError(_MISMATCH)
     output.write(segment)
+
+
+def _memory_file() -> BinaryIO:
+    # Portable builds of Python lack `os.memfd_create`.
+    descriptor = ctypes.CDLL(None, use_errno=True).memfd_create(b"delta", _MFD_CLOEXEC)  # noqa: TID251 - only cards call this
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return os.fdopen(descriptor, "w+b")
 
 
 def _chunks(file: BinaryIO, size: int) -> Iterator[bytes]:

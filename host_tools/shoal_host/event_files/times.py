@@ -85,7 +85,7 @@ def checked_format(form: str) -> str:
     # Write a time whose parts all differ, and read it back, to see which parts the format loses.
     evening = datetime(2026, 11, 23, 20, 15, 45, tzinfo=UTC)
     # Python 3.15 refuses a day without a year in its own words, so such a format is tried with a wrong year.
-    year, directive = ("", "") if re.search("%[YyGcx]", form) else (" 1900", " %Y")
+    year, directive = ("", "") if {*"YyGcx"} & {*re.findall("%(.)", form)} else (" 1900", " %Y")
     try:
         read_back = datetime.strptime(evening.strftime(form) + year, form + directive).replace(tzinfo=UTC)
     except (ValueError, re.error) as error:

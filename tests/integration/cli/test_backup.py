@@ -137,7 +137,7 @@ async def test_a_signal_leaves_nothing(tmp_path: Path, ending: signal.Signals) -
     async def stalls(request: web.BaseRequest) -> web.StreamResponse:
         response = web.StreamResponse(headers=echoed(request.headers))
         await response.prepare(request)
-        await response.write(b"x" * 100_000)
+        await response.write(b"x" * 1_000_000)  # more than a file buffers
         await asyncio.Event().wait()
         return response
 

@@ -15,10 +15,12 @@ from tests.support.fakes.tcp_server import tcp_server
 from tests.support.fixtures.http_node import running_node
 
 FORK = """
-import asyncio, ctypes, multiprocessing, os, signal, sys, threading, time
+import asyncio, ctypes, multiprocessing, os, signal, sys, threading, time, warnings
 import shoal, shoal.sync
 from shoal import ANY_VERSION, EventFilter, NewEvent
 
+# Python warns of each fork in a program with threads, which is the case under test.
+warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
 directory, url = sys.argv[1:]
 EVENT = [NewEvent("happened", 1)]
 

@@ -143,7 +143,9 @@ async def test_an_idle_node_needs_less_than_23_mb_beyond_its_dependencies(tmp_pa
                 async with session.post(f"{url}/v1/streams/s", json=EVENTS) as response:
                     assert response.status == 201
         node = Path(f"/proc/{process.pid}/status").read_text()
-    assert resident_kb(node) - resident_kb(dependencies) < 23_000
+    # Python 3.14 adds an `__annotate__` function to each annotated one, and a node has about 5,700 of those.
+    annotations_kb = 4_000 if sys.version_info >= (3, 14) else 0
+    assert resident_kb(node) - resident_kb(dependencies) - annotations_kb < 23_000
 
 
 def resident_kb(status: str) -> int:

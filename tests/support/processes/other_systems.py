@@ -15,7 +15,8 @@ import psutil
 def remove(module, names):
     for name in names.split():
         delattr(module, name)
-remove(os, "O_DIRECT fdatasync memfd_create posix_fadvise posix_fallocate sched_getaffinity")
+vars(os).pop("memfd_create", None)  # Portable builds of Python lack it on Linux too.
+remove(os, "O_DIRECT fdatasync posix_fadvise posix_fallocate sched_getaffinity")
 del errno.EUCLEAN, socket.SOCK_NONBLOCK, time.CLOCK_BOOTTIME
 """
 _WINDOWS = """

@@ -12,6 +12,8 @@ from shoal.base.portable.machine import fcntl, termios
 
 _SYSTEM: Final[str] = sys.platform
 _TCP_INFO: Final = 11
+_TCP_NOTSENT_LOWAT: Final = {"linux": 25, "darwin": 0x201}
+"""Portable builds of Python lack this constant, although the kernel has the option."""
 _TCP_INFO_FIELDS: Final = struct.Struct("=68xI48xQQ8xI44xI28xI")
 """Of Linux's `struct tcp_info`: rtt, bytes_acked, bytes_received, notsent_bytes, delivered and rcv_ooopack."""
 
@@ -44,6 +46,13 @@ def tcp_counts(sock: Any) -> TcpCounts | None:
     trip_us, acknowledged, received, unsent, delivered, out_of_order = fields
     in_flight = max(0, queued - unsent)
     return TcpCounts(received + out_of_order, acknowledged + delivered, unsent, in_flight, trip_us / 1e6)
+
+
+def limit_unsent_bytes(sock: Any, max_bytes: int) -> None:
+    """Limit the unsent bytes in the kernel's queue of a TCP socket, where the system can."""
+    if sock is not None and _SYSTEM in _TCP_NOTSENT_LOWAT:
+        with suppress(OSError):  # the socket is closed already, or the kernel lacks the option
+            sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT[_SYSTEM], max_bytes)
 
 
 def reset_at_close(sock: Any) -> None:

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import socket
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -22,7 +21,7 @@ from typing import Any, Final, cast
 from aiohttp import StreamReader, web
 
 from shoal import errors
-from shoal.base.portable.sockets import tcp_counts
+from shoal.base.portable.sockets import limit_unsent_bytes, tcp_counts
 from shoal.base.timeouts import LOWEST_BYTES_PER_S
 from shoal.base.transports import abort
 from shoal.http.protocol import event_source, problems
@@ -452,10 +451,7 @@ def _drop_buffered(body: StreamReader) -> None:
 
 def limit_unsent(transport: asyncio.Transport, max_bytes: int = _LIVE_UNSENT_BYTES) -> None:
     """Limit the unsent bytes in the kernel's queue. Bytes in flight are not limited, so throughput is unaffected."""
-    sock = transport.get_extra_info("socket")
-    if sock is not None and hasattr(socket, "TCP_NOTSENT_LOWAT"):
-        with suppress(OSError):  # the socket is closed already, or the kernel lacks the option
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, max_bytes)
+    limit_unsent_bytes(transport.get_extra_info("socket"), max_bytes)
 
 
 class _Refusal(asyncio.Protocol):

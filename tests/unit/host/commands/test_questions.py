@@ -6,6 +6,7 @@ import json
 import os
 import pty
 import select
+import subprocess
 import sys
 import termios
 import time
@@ -60,8 +61,7 @@ def on_terminal(arguments: list[str], keys: bytes, before: str = "") -> tuple[in
     modes[3] |= termios.NOFLSH  # otherwise Ctrl-C may discard what the command prints in response
     termios.tcsetattr(theirs, termios.TCSANOW, modes)
     words = [sys.executable, "-c", SCRIPT.format(before=before), *arguments]
-    streams = [(os.POSIX_SPAWN_DUP2, theirs, number) for number in range(3)]
-    pid = os.posix_spawn(sys.executable, words, os.environ, file_actions=streams, setsid=True)
+    command = subprocess.Popen(words, stdin=theirs, stdout=theirs, stderr=theirs, start_new_session=True)
     os.close(theirs)
     screen = b""
     try:
@@ -69,15 +69,15 @@ def on_terminal(arguments: list[str], keys: bytes, before: str = "") -> tuple[in
             screen += more
             if keys and b"[y/N]: " in screen:
                 # Python overlooks a Ctrl-C that arrives between its prompt and its read.
-                while psutil.Process(pid).status() == psutil.STATUS_RUNNING:
+                while psutil.Process(command.pid).status() == psutil.STATUS_RUNNING:
                     time.sleep(0.01)
                 keys = keys[os.write(ours, keys) :]
     except OSError:  # the command has closed the terminal
         pass
     finally:
         os.close(ours)  # this hangs up on a command that still waits
-        status = os.waitpid(pid, 0)[1]
-    return os.waitstatus_to_exitcode(status), screen.decode()
+        command.wait()
+    return command.returncode, screen.decode()
 
 
 @pytest.mark.slow

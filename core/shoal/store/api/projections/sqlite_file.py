@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 THREAD_WAIT_S: Final = 60.0
 PROCESS_WAIT_S: Final = 5.0
 _IN_MEMORY: Final = (":memory:", "")
+_connections: Final[set[sqlite3.Connection]] = set()
+"""Keeps each connection until its `_Database` closes it. Python warns if a garbage cycle drops it first."""
 
 
 def sqlite(path: str | os.PathLike[str]) -> Callable[[], AbstractContextManager[sqlite3.Connection]]:
@@ -44,8 +46,13 @@ class _Database:
             _databases.add(self)
 
     def __del__(self) -> None:
+        self._close()
+
+    def _close(self) -> None:
         if self._connection is not None:
             self._connection.close()
+            _connections.discard(self._connection)
+            self._connection = None
 
     @property
     def lock(self) -> threading.RLock:
@@ -71,6 +78,7 @@ class _Database:
                 if self.is_file:  # The same file must be opened after a fork, even from another directory.
                     self._path = str(Path(self._path).absolute())
                 self._connection = _connect(self._path)
+                _connections.add(self._connection)
             connection = self._connection
             if connection.in_transaction:
                 raise sqlite3.ProgrammingError(
@@ -87,8 +95,7 @@ class _Database:
         if (lock := self.lock).acquire(blocking=False):
             try:
                 if self._connection and not self._connection.in_transaction:
-                    self._connection.close()
-                    self._connection = None
+                    self._close()
             finally:
                 lock.release()
 
