@@ -57,7 +57,7 @@ async def eventually(
                     if holds(last):
                         return last
                 except ignoring as error:
-                    last = error
+                    last = _closed(error)
                 polls += 1
                 # Most conditions in memory need only a few turns of the event loop. A request is dearer to repeat.
                 await asyncio.sleep(0.01 if is_awaited else 0 if polls < _EAGER_POLLS else 0.002)
@@ -83,14 +83,18 @@ def eventually_sync(
             if holds(last := observe()):
                 return last
         except ignoring as error:
-            last = error
-            if isinstance(error, HTTPError):  # It is an open response too.
-                error.close()
+            last = _closed(error)
         waited_s = time.monotonic() - began_s
         if waited_s >= timeout_s:
             raise NeverHeld(timeout_s, last, details())
         # A poll often starts a process or a TLS connection, so a long wait polls less often.
         time.sleep(min(0.01 + waited_s / 10, 0.5))
+
+
+def _closed(error: BaseException) -> BaseException:
+    if isinstance(error, HTTPError):  # It is an open response too.
+        error.close()
+    return error
 
 
 def equal_to(wanted: object) -> Callable[[Any], bool]:

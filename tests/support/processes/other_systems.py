@@ -17,6 +17,7 @@ def remove(module, names):
         delattr(module, name)
 vars(os).pop("memfd_create", None)  # Portable builds of Python lack it on Linux too.
 remove(os, "O_DIRECT fdatasync posix_fadvise posix_fallocate sched_getaffinity")
+os.process_cpu_count = os.cpu_count
 del errno.EUCLEAN, socket.SOCK_NONBLOCK, time.CLOCK_BOOTTIME
 """
 _WINDOWS = """
