@@ -217,14 +217,14 @@ async def test_a_new_policy_reports_what_it_removes_however_quickly_that_goes(tm
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         await store.streams.append("s", ANY_VERSION, events(10))
-        plan = store.retention._plan
+        plan = store.retention._planner.plan
 
         async def late_plan(*arguments):
             if await store.retention.list():
                 await until_first(node, 8)
             return await plan(*arguments)
 
-        monkeypatch.setattr(store.retention, "_plan", late_plan)
+        monkeypatch.setattr(store.retention._planner, "plan", late_plan)
         assert (await store.retention.set("s", max_count=2)).events == 8
 
 
