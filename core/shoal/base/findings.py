@@ -71,7 +71,10 @@ def _merged(group: list[Finding]) -> Finding:
     texts = [*dict.fromkeys(each.what for each in group)]
     more = f"; and {len(texts) - _QUOTED:,} more" if len(texts) > _QUOTED else ""
     data = {key: value for each in reversed(group) for key, value in each.data.items()}
-    return msgspec.structs.replace(group[0], what="; ".join(texts[:_QUOTED]) + more, data=data)
+    # A symptom that holds events keeps the sentence that says how to release them.
+    releases = (each.data["release"] for each in group[1:] if "release" in each.data)
+    remedy = ". ".join([group[0].remedy, *dict.fromkeys(each for each in releases if each not in group[0].remedy)])
+    return msgspec.structs.replace(group[0], what="; ".join(texts[:_QUOTED]) + more, remedy=remedy, data=data)
 
 
 def label(store: str, noun: str, name: str) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+from shoal.base.tagged import Sum, read_tag
 from shoal.errors import RemovedEventsWarning
 from shoal.types import Snapshot
 
@@ -12,6 +13,8 @@ KIND: Final = "$kind"
 """The key of the kind in a snapshot's metadata."""
 AGGREGATE: Final = "aggregate"
 """The kind that `shoal snapshot save` stores."""
+HOLDER_PREFIX: Final = "$snapshot:"
+"""In a list of the subscriptions that hold events, a class appears with this before its name."""
 
 
 def kind_of(snapshot: Snapshot) -> str | None:
@@ -23,6 +26,22 @@ def kind_of(snapshot: Snapshot) -> str | None:
 def serves_aggregate(snapshot: Snapshot) -> bool:
     """Return whether `Store.aggregate` may start from the snapshot."""
     return kind_of(snapshot) in {None, AGGREGATE}
+
+
+def class_of(snapshot: Snapshot) -> str:
+    """Return whose state the snapshot holds: a kind without its revision and fields, or else `AGGREGATE`."""
+    return (kind_of(snapshot) or "").partition("/")[0] or AGGREGATE
+
+
+def shows_its_use(snapshot: Snapshot) -> bool:
+    """Return whether the snapshot shows that it is what the stream's readers need in place of the events.
+
+    `shoal snapshot save` can aggregate any stream. Only a sum shows that the stream was written to be aggregated.
+    """
+    if kind_of(snapshot) != AGGREGATE:
+        return True
+    state = snapshot.data
+    return isinstance(state, dict) and any(isinstance(read_tag(each), Sum) for each in state.values())
 
 
 def irreplaceable(covering: Mapping[int, str | None], deleted: int | None) -> list[int]:

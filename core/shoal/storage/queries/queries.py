@@ -46,7 +46,7 @@ from shoal.storage.queries.retention import (
     misdated_streams,
     near_limits,
 )
-from shoal.storage.queries.snapshots import covering_snapshot, snapshot_sizes, snapshots, starts
+from shoal.storage.queries.snapshots import covering_snapshot, latest_snapshots, snapshot_sizes, snapshots, starts
 from shoal.storage.queries.stream_search import stream_ids
 from shoal.storage.queries.streams import (
     head,
@@ -67,6 +67,7 @@ __all__ = [
     "count_readable",
     "count_snapshots_and_tombstones",
     "covering_snapshot",
+    "latest_snapshots",
     "cut_streams",
     "event_rows",
     "events_at",

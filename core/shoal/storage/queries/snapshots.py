@@ -22,6 +22,10 @@ from shoal.store.common.beginnings import FirstEvent, Start, preference
 from shoal.types import Snapshot
 
 _SNAPSHOT = "n.stream, n.version, n.epoch_us, n.data, n.content_type, n.metadata, n.metadata_type"
+_USABLE = (
+    "n.stream = ?1 AND n.version BETWEEN ?2 AND ?3 AND NOT EXISTS (SELECT 1 FROM event e WHERE "
+    "e.stream = (SELECT id FROM stream WHERE name = ?1) AND e.version = n.version AND e.epoch_us > n.epoch_us)"
+)
 
 
 @reads(lambda found, stream_id, *_, **__: Extent(stream_id, snapshots=found or ()))
@@ -76,12 +80,24 @@ def covering_snapshot(connection: apsw.Connection, stream_id: str, last: int) ->
     if stream_head is None or not stream_head.live:
         return None
     row = connection.execute(
-        f"SELECT {_SNAPSHOT} FROM snapshot n WHERE n.stream = ? AND n.version BETWEEN ? AND ? "  # noqa: S608 - constants
-        "AND NOT EXISTS (SELECT 1 FROM event e WHERE e.stream = (SELECT id FROM stream WHERE name = ?) "
-        "AND e.version = n.version AND e.epoch_us > n.epoch_us) ORDER BY n.version DESC LIMIT 1",
-        (stream_id, stream_head.recreated_from, min(last, stream_head.version), stream_id),
+        f"SELECT {_SNAPSHOT} FROM snapshot n WHERE {_USABLE} ORDER BY n.version DESC LIMIT 1",  # noqa: S608 - constants
+        (stream_id, stream_head.recreated_from, min(last, stream_head.version)),
     ).fetchone()
     return None if row is None else Snapshot(*row)
+
+
+@reads(about_stream)
+def latest_snapshots(connection: apsw.Connection, stream_id: str, low: int) -> list[Snapshot]:
+    """Return the latest usable snapshot with each metadata, from version `low` on, in ascending order and without data."""
+    stream_head = head(connection, stream_id)
+    if stream_head is None or not stream_head.live:
+        return []
+    rows = connection.execute(
+        "SELECT n.stream, max(n.version), n.epoch_us, x'', n.content_type, n.metadata, n.metadata_type "  # noqa: S608 - constants
+        f"FROM snapshot n WHERE {_USABLE} GROUP BY n.metadata ORDER BY 2",
+        (stream_id, max(low, stream_head.recreated_from), stream_head.version),
+    )
+    return [Snapshot(*row) for row in rows]
 
 
 @reads(no_payloads)

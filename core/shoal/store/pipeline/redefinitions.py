@@ -21,6 +21,7 @@ from shoal.model.machine.commands import (
     Command,
     CreateSubscription,
     CutStream,
+    Definition,
     DeleteStream,
     DeleteSubscription,
     ReportProjection,
@@ -41,7 +42,7 @@ Redefinition = (
     | DeleteSubscription
     | SetRetention
 )
-"""The commands that can outdate another one. A replay cannot, because a removal records parked events anyway."""
+"""The commands that can outdate another one. A replay cannot, because parked events are held anyway."""
 
 
 class Redefinitions:
@@ -86,9 +87,11 @@ def _outdates(change: Redefinition, command: Command, known: Mapping[str, Subscr
         )
     if isinstance(change, CreateSubscription):
         definition = change.definition
-    elif (state := known.get(change.name)) is None or (
-        isinstance(change, ReportProjection) and not state.protects_events
-    ):
+    elif isinstance(change, ReportProjection):
+        if isinstance(command, DeleteStream):  # A delete does not wait for projections.
+            return False
+        definition = Definition("projection", change.selector, "beginning")
+    elif (state := known.get(change.name)) is None:
         return False
     elif isinstance(change, ChangeSelector):
         definition = replace(state.definition, selector=change.selector)

@@ -1,122 +1,165 @@
-"""Protects events from removal until every subscription has finished with them."""
+"""Finds the events that subscriptions, outputs and followed projections *hold*, which protects them from removal."""
 
 # For example, retention wants to remove versions 0 to 99, and a subscription has processed only 0 to 59. Its `Backlog`
-# has 60 as `first` and as `held`, so the removal stops there. If version 60 is *left behind*, it is protected only
-# while it is younger than `retention_hold_max_ms`. `held` may then be 90, and the subscription loses versions 60 to 89.
+# has 60 as `held`, so the removal stops there. If it has parked version 20, the removal stops at 20.
 #
-# An event is left behind if the subscription has settled a later one, or has made no progress for that long. So a
-# subscription that is steadily working through an old backlog keeps all of it.
+# A hold ends by itself only if the subscription has a `retention_hold_max_ms`. An event that is *left behind* is then
+# held only while it is younger than that. `held` may then be 90, and the subscription loses versions 60 to 89. An event
+# is left behind if the subscription has settled a later one, or has made no progress for that long. So a subscription
+# that is steadily working through an old backlog keeps all of it.
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
+from shoal.errors import DatabaseCorrupt
 from shoal.model.delivery.losses import Loss
-from shoal.model.delivery.selectors import Selector, compile_selector, selects_stream
-from shoal.model.machine.removed_positions import Removed, merge_removed
-from shoal.model.machine.subscriptions import SubscriptionState, hold_ms, holds
-from shoal.store.common.ports import Queries
+from shoal.model.delivery.selectors import Selector, compile_selector, selects, selects_stream
+from shoal.model.machine.subscriptions import SubscriptionState
+from shoal.model.rows import POSITION, VERSION
+from shoal.store.common.ports import Bounds, Queries
 from shoal.store.pipeline.context import StoreContext
 from shoal.types import MAX_VERSION, Event
 
 SCAN_LIMIT: Final = 20_000
 """How many events of a stream one query reads. Appends continue between the queries."""
+PAGE: Final = Bounds(0, 0, "forward", 500, 256 * 1024)
 LOSSES: Final = "$retention"
 """The stream that records which events were removed before a subscription had finished with them."""
 LOST: Final = "unsettled-events-removed"
 
 
 class Backlog(NamedTuple):
-    """The events of one stream that a subscription has not yet processed.
+    """A subscription needs events of a stream. `held` is the first version that it holds, and may be past them all.
 
-    `first` is the version of the first unprocessed event. `held` is the first version that the subscription still
-    protects from removal; that protection has a time limit. `state` is the subscription's state at that moment, and it
-    selects none of the events after the position `through`.
+    `state` is the subscription's state at that moment, and `is_parked` says whether the first needed event is parked.
     """
 
     subscription: str
-    first: int
     held: int
     state: SubscriptionState
-    through: int
-
-    def lasts(self, now: SubscriptionState | None, position: int) -> bool:
-        """Return whether the subscription, now in the state `now`, has not yet got to `position` or `through`."""
-        then = self.state
-        if now is None or now is then:
-            return now is then
-        is_same = (now.generation, now.definition, now.options) == (
-            then.generation,
-            then.definition,
-            then.options,
-        )
-        return is_same and now.checkpoint < min(position, self.through)
+    is_parked: bool
 
 
 def is_stalled(context: StoreContext, state: SubscriptionState) -> bool:
-    """Whether the subscription has made no progress for its `retention_hold_max_ms`."""
-    return (now_us := _now_us(context)) is not None and not holds(state, now_us)
+    """Whether the subscription has a `retention_hold_max_ms`, and has made no progress for that long."""
+    cutoff_us = _cutoff_us(context, state)
+    return cutoff_us is not None and state.advanced_us < cutoff_us
 
 
-def _now_us(context: StoreContext) -> int | None:
-    """Return the current time, or None while the clock is untrusted. No protection expires then."""
+def _cutoff_us(context: StoreContext, state: SubscriptionState) -> int | None:
+    """Return when a wait must have begun to exceed the time limit. None without a limit or a trusted clock."""
+    if (limit_ms := state.options.retention_hold_max_ms) is None or (now_us := context.steady_us()) is None:
+        return None
     # Progress is dated with the store's latest timestamp, so the present is limited to that too. Time in which the
     # store records nothing therefore does not count as a stall.
-    now_us = context.steady_us()
-    return None if now_us is None else min(now_us, context.memory.state.epoch_us)
+    return min(now_us, context.memory.state.epoch_us) - limit_ms * 1_000
 
 
-def before_replays(context: StoreContext, name: str, position: int, stream_id: str | None) -> int:
-    """Lower `position` to before the first replay, of a stream or of any, that this node is delivering."""
-    # The table does not show all of these: a new leader records a replay as parked while it delivers it.
-    delivery = context.delivery_of(name)
-    replays = () if delivery is None else delivery.window.replays.values()
-    due = (each for each in replays if stream_id in (None, each.stream_id) and not each.is_removed)
-    return min([position, *(each.position - 1 for each in due)])
+async def backlogs(
+    context: StoreContext, stream_id: str, first: int, end: int, searched: int = MAX_VERSION
+) -> list[Backlog]:
+    """Return a `Backlog` for each subscription that needs any version from `first` to `end - 1`.
 
-
-async def backlogs(context: StoreContext, stream_id: str, first: int, end: int) -> list[Backlog]:
-    """Return a `Backlog` for each subscription that may still need any version from `first` to `end - 1`."""
+    A search for the events that a subscription selects gives up at version `searched`.
+    """
     found: list[Backlog] = []
-    # Nothing is removed yet. This has the types and tags of the versions in question, once a selector needs them.
-    removed: Removed | None = None
-    for each in list(context.memory.subscriptions.values()):
-        selector = compile_selector(each.definition)
-        if not (each.protects_events and selects_stream(selector, stream_id)):
+    for state in list(context.memory.subscriptions.values()):
+        selector = compile_selector(state.definition)
+        # An event stays parked even if a new selector no longer selects it.
+        if not (selects_stream(selector, stream_id) or state.name in context.parked()):
             continue
-        after = before_replays(context, each.name, each.checkpoint, stream_id)
-        after, version = await context.read_applied(_first_due, context.queries, each.name, stream_id, after)
-        begin = max(first, version or 0)
-        if begin >= end:
+        reached = context.reported_by(state) if state.is_projection else state.checkpoint
+        parked, due = await context.read_applied(_firsts, context.queries, state.name, stream_id, reached)
+        if parked is None and not selects_stream(selector, stream_id):
             continue
-        if removed is None and (selector.selection.types or selector.selection.tags):
-            removed = await _names(context, stream_id, first, end)
-        through = MAX_VERSION if removed is None else _last_selected(selector, removed)
-        if through > after:
-            held = max(begin, await _expired_end(context, each, stream_id, after))
-            found.append(Backlog(each.name, begin, held, each, through))
+        search = _Search(context, state, selector, stream_id, reached, has_parked=parked is not None)
+        begin = max(first, due if parked is None else min(parked, due))
+        if (needed := await search.first_needed(begin, min(end, max(searched, begin + 1)))) is None:
+            continue
+        held: int | None = needed
+        if (expired_end := await _expired_end(context, state, stream_id, reached)) > needed:
+            held = await search.first_needed(expired_end, min(end, max(searched, expired_end + 1)))
+        found.append(Backlog(state.name, end if held is None else held, state, needed == parked))
     return found
 
 
-def _first_due(
-    connection: Any, queries: Queries, name: str, stream_id: str, after: int
-) -> tuple[int, int | None]:
-    """Lower `after` to before the stream's first replay. Return it, and the stream's first version after it."""
-    _, replay = queries.first_parked(connection, name, after, stream_id)
-    after = after if replay is None else replay - 1
-    return after, queries.version_after(connection, stream_id, after)
+def _firsts(
+    connection: Any, queries: Queries, name: str, stream_id: str, reached: int
+) -> tuple[int | None, int]:
+    """Return the versions of the stream's first parked event, and of its first event after position `reached`."""
+    parked = min(filter(None, queries.first_parked(connection, name, MAX_VERSION, stream_id)), default=None)
+    return (
+        None if parked is None else queries.version_after(connection, stream_id, parked - 1),
+        queries.version_after(connection, stream_id, reached) or 0,
+    )
 
 
-async def _expired_end(context: StoreContext, state: SubscriptionState, stream_id: str, after: int) -> int:
-    """Return the version before which the events that are due after position `after` have waited for too long."""
-    if (now_us := _now_us(context)) is None:
-        return 0
-    cutoff_us = now_us - hold_ms(state) * 1_000
-    passed = max([state.checkpoint, *state.settled[-1:]]) if holds(state, now_us) else MAX_VERSION
+class _Search(NamedTuple):
+    """A search of one stream for the events that a subscription has parked, or selects and has not settled."""
+
+    context: StoreContext
+    state: SubscriptionState
+    selector: Selector
+    stream_id: str
+    reached: int
+    has_parked: bool
+
+    async def first_needed(self, at: int, end: int) -> int | None:
+        """Return the first such version from `at` to `end - 1`, or None."""
+        # The first event is nearly always needed, so the steps begin small.
+        step = 1
+        try:
+            while at < end:
+                stop = min(end, at + step)
+                may_match = (
+                    self.has_parked
+                    or step == 1
+                    or await last_selected(self.context, self.selector, self.stream_id, at, stop) > self.reached
+                )
+                if may_match and (version := await self._first_in_rows(at, stop)) is not None:
+                    return version
+                at = stop
+                step = min(SCAN_LIMIT, 16 * step)
+        except DatabaseCorrupt:  # Nobody can tell whether unreadable events are needed, so only force removes them.
+            return at
+        return None
+
+    async def _first_in_rows(self, at: int, end: int) -> int | None:
+        read = self.context.read_applied
+        queries = self.context.queries
+        settled = {*self.state.settled}
+        while at < end and (rows := await read(queries.stream_rows, self.stream_id, at, end - 1, PAGE)):
+            positions = [row[POSITION] for row in rows]
+            parked = {*await read(queries.parked_among, self.state.name, positions)} if self.has_parked else ()
+            for position, row in zip(positions, rows, strict=True):
+                is_due = position > self.reached and position not in settled
+                if position in parked or (is_due and selects(self.selector, row)):
+                    return row[VERSION]
+            at = rows[-1][VERSION] + 1
+        return None
+
+
+async def last_selected(context: StoreContext, selector: Selector, stream_id: str, first: int, end: int) -> int:
+    """Return a position after which the selector matches none of at most `SCAN_LIMIT` versions. This reads no payload."""
+    selection = selector.selection
+    if not (selection.types or selection.tags):
+        return MAX_VERSION
+    names = (await context.read_applied(context.queries.removable, stream_id, first, end - 1)).removed
+    if selection.types:
+        return max(names.last_of("type", name) for name in selection.types)
+    last = max if selection.tags_match == "any" else min
+    return last(names.last_of("tag", name) for name in selection.tags)
+
+
+async def _expired_end(context: StoreContext, state: SubscriptionState, stream_id: str, reached: int) -> int:
+    """Return the version before which the events have waited for longer than the subscription's time limit."""
+    cutoff_us = _cutoff_us(context, state)
     # No event has waited since before the subscription's creation or reset, whose time is the `generation`.
-    if passed <= after or state.generation >= cutoff_us:
+    if cutoff_us is None or state.generation >= cutoff_us:
         return 0
+    passed = MAX_VERSION if is_stalled(context, state) else max([reached, *state.settled[-1:]])
     # With only an age limit, `surplus` ends at the first version that was recorded at or after the cutoff.
     old = await context.read_applied(context.queries.surplus, stream_id, None, cutoff_us, None)
     first_ahead = await context.read_applied(context.queries.version_after, stream_id, passed)
@@ -125,31 +168,11 @@ async def _expired_end(context: StoreContext, state: SubscriptionState, stream_i
 
 def may_hold(context: StoreContext) -> Callable[[str], bool]:
     """Return a test of whether any subscription may have a backlog in a stream, which reads nothing."""
-    position = context.memory.state.position
-    known = (each for each in context.memory.subscriptions.values() if each.protects_events)
-    behind = (each for each in known if each.checkpoint < position or each.name in context.parked())
+    memory = context.memory
+    known = memory.subscriptions.values()
+    behind = (each for each in known if each.checkpoint < memory.state.position or each.name in context.parked())
     selectors = [compile_selector(each.definition) for each in behind]
     return lambda stream_id: any(selects_stream(each, stream_id) for each in selectors)
-
-
-async def _names(context: StoreContext, stream_id: str, first: int, end: int) -> Removed:
-    """Map each event type and tag in versions `first` to `end - 1` to the last position at which it occurs."""
-    parts = []
-    for low in range(first, end, SCAN_LIMIT):
-        high = min(end, low + SCAN_LIMIT) - 1
-        parts.append((await context.read_applied(context.queries.removable, stream_id, low, high)).removed)
-    return merge_removed(parts)
-
-
-def _last_selected(selector: Selector, removed: Removed) -> int:
-    """Return a position after which the subscription's selector matches none of the removed events."""
-    selection = selector.selection
-    if selection.types:
-        return max(removed.last_of("type", name) for name in selection.types)
-    if selection.tags:
-        last = max if selection.tags_match == "any" else min
-        return last(removed.last_of("tag", name) for name in selection.tags)
-    return MAX_VERSION
 
 
 def lost_events(record: Event, subscription: str) -> int:

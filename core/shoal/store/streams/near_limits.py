@@ -17,10 +17,10 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from shoal.errors import DatabaseCorrupt
-from shoal.model.machine.retention_policies import end_limited_by_snapshot
 from shoal.store.common.ports import NearLimit
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.retention_holds import SCAN_LIMIT
+from shoal.store.reads.snapshot_holds import snapshot_holds
 from shoal.store.streams.removals import expiry_test
 from shoal.store.streams.surplus import due_at, nearly_due_at
 from shoal.types import RetentionPolicy, StreamInfo
@@ -165,11 +165,10 @@ class NearLimits:
             end = max(end, next(recent, last))
         # A stream that only its snapshot keeps whole is still returned, because a retention plan must say so.
         may_have_snapshot = end > first and queries.may_have_snapshot(connection, near.stream_id)
-        # The limits on count and age spare the events after a recent snapshot, because aggregates need them. The size
-        # limit is applied afterwards, and so can remove those too.
+        # The limits on count and age spare the events that snapshots hold. The size limit is applied afterwards, and so
+        # can remove those too.
         if may_have_snapshot and end >= nearly_due:
-            snapshot = queries.covering_snapshot(connection, near.stream_id, last)
-            end = end_limited_by_snapshot(snapshot, first, end, last)
+            end = min([end, *snapshot_holds(connection, queries, near.stream_id, first, end).values()])
         if policy.max_bytes is not None and near.may_be_large:
             end = max(end, queries.first_within(connection, near, policy.max_bytes))
         if end <= first and not may_have_snapshot:

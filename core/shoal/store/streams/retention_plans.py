@@ -35,7 +35,8 @@ from shoal.model.time.steady_time import waiting_reason
 from shoal.model.time.timestamps import Microseconds
 from shoal.store.common.pages import first_survivor
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.reads.retention_holds import backlogs, may_hold
+from shoal.store.reads.retention_holds import Backlog, backlogs, may_hold
+from shoal.store.streams.held_findings import held, held_by_class, held_by_subscription
 from shoal.store.reads.stream_reads import live_head
 from shoal.store.series.roll_up_reports import RollUpReports, blocked_note, left_out_note
 from shoal.store.series.rolling_up import try_out
@@ -55,8 +56,9 @@ NOTES_MAX: Final = 10
 """The most streams that get their own note about roll-ups in a `RetentionPlan`."""
 SAMPLED_MAX: Final = 100
 """A plan tries out the roll-ups of at most this many streams."""
+SEARCHED_MAX: Final = 100_000
+"""Among how many events of a stream a plan searches for one that a subscription selects."""
 
-HELD: Final = "retention-held"
 _NAMED_FIRST: Final = "Attend to the streams that are named, and look again"
 
 
@@ -217,14 +219,14 @@ class Planner:
             events += end - first
             size += surplus_bytes
             with suppress(StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
-                unsettled = await backlogs(self._context, found.stream_id, first, end) if end > first else []
-                # `held` is the first version that a subscription protects from removal.
-                holding = {each.subscription: each.held for each in unsettled if each.held < end}
+                versions = first, end, first + SEARCHED_MAX
+                unsettled = await backlogs(self._context, found.stream_id, *versions) if end > first else []
+                holding = [each for each in unsettled if each.held < end]
                 if 0 < end - first < due_at(last + 1 - first):
                     too_few.append(found.stream_id)
-                elif (free := min([end, *holding.values()]) - first) > 0:
+                elif (free := min([end, *(each.held for each in holding)]) - first) > 0:
                     going[found.stream_id] = (free, surplus_bytes * free // (end - first))
-                for finding in await self._why_kept(found, holding, before_us):
+                for finding in await self._why_kept(policy, found, holding, before_us):
                     named = found.stream_id, finding
                     known = first_by_reason.get(finding.subject, named)
                     first_by_reason[finding.subject] = min(known, named, key=itemgetter(0))
@@ -339,27 +341,16 @@ class Planner:
         }
         return {name: problem for name in sorted(names) if (problem := await context.archives.problem(name))}
 
-    async def _why_kept(self, found: Found, holding: Collection[str], before_us: int | None) -> list[Finding]:
+    async def _why_kept(
+        self, policy: RetentionPolicy, found: Found, holding: Sequence[Backlog], before_us: int | None
+    ) -> list[Finding]:
         """Return why a stream's events beyond the policy's limits stay. Each subject names a reason, and no stream."""
-        stream_id, _, (_, end, last, _), recent = found
+        stream_id, _, (_, end, last, _), recent, classes = found
         store = self._context.name
-        states = self._context.memory.subscriptions
-
-        def kept(subject: str, why: str, remedy: str) -> Finding:
-            what = f"old events of {stream_id!r} stay because {why}"
-            return Finding(HELD, "warning", what, remedy, subject)
-
-        reasons = []
-        for name in sorted(states.keys() & holding):
-            state = states[name]
-            listing = command(store, "output" if state.owner is Owner.OUTPUT else "subscription", "list")
-            remedy = f"Let them catch up, or remove those that are no longer used: see {listing}"
-            why = f"subscriptions have not processed them: {name!r}"
-            reasons.append(kept(f"subscription/{name}", why, remedy).due_to(cause_of_delay(store, state)))
-        # Only a snapshot can have moved `end` below the first event that the limits keep (see `find_surplus`).
-        if end < recent:
-            remedy = "Save a newer snapshot with `shoal snapshot save`, unless a program saves its own"
-            reasons.append(kept("snapshot", "its latest snapshot does not cover them", remedy))
+        reasons = [
+            *(held_by_subscription(store, stream_id, each) for each in holding),
+            *(held_by_class(store, stream_id, name, policy.pattern) for name in classes),
+        ]
         # Only a stream's beginning can be removed, so one event with a recent date keeps the expired ones after it.
         if before_us is not None and (end := max(end, recent)) < last:
             until = Microseconds(before_us - 1)
@@ -372,5 +363,5 @@ class Planner:
                 event = await self._streams.read_event(stream_id, end, consistency="local")
                 why = f"they come after version {end}, which is dated {event.clock_time}"
                 remedy = "To remove that event together with the expired events, use `shoal scavenge --before-version`"
-                reasons.append(kept("misdated", why, remedy))
+                reasons.append(held(stream_id, "misdated", why, remedy))
         return reasons

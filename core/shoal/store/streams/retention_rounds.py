@@ -13,11 +13,13 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from shoal.errors import DatabaseCorrupt, DiskFull, ShoalError, StreamNotFound, StreamTombstoned
+from shoal.model.delivery.selectors import compile_selector
+from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.machine.outdated import Outdated
 from shoal.model.machine.retention_policies import archives_of
 from shoal.store.common.archives import ArchiveUnavailable
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.reads.retention_holds import Backlog
+from shoal.store.reads.retention_holds import last_selected
 from shoal.store.reads.stream_reads import read_page
 from shoal.store.streams.near_limits import MOST_STREAMS, NearLimits
 from shoal.store.streams.removal_batch import RemovalBatch
@@ -30,13 +32,14 @@ HELD_S: Final = 600.0
 """If a subscription still needs a stream's old events, retention skips that stream for at most this many seconds."""
 NEARLY_DUE_MAX: Final = 4_096
 """The most streams that are shortened early, together with those that are due."""
+OF_ONE_STREAM: Final = (StreamNotFound, StreamTombstoned, Outdated, DatabaseCorrupt, DiskFull, ArchiveUnavailable)
+"""The errors after which other streams can be shortened. Another call has changed the stream, or a finding tells."""
 
 
 class Hold(NamedTuple):
-    """Why a stream is skipped: too few of its events can go until each of `backlogs` has passed `position`."""
+    """Why a stream is skipped: too few of its events can go until each of the subscriptions has reached a position."""
 
-    backlogs: list[Backlog]
-    position: int
+    awaited: list[tuple[SubscriptionState, int]]
     policies: tuple[RetentionPolicy, ...]
     until_s: float
 
@@ -45,8 +48,21 @@ class Hold(NamedTuple):
         memory = context.memory
         is_current = context.loop.time() < self.until_s and memory.state.policies is self.policies
         return is_current and any(
-            each.lasts(memory.subscriptions.get(each.subscription), self.position) for each in self.backlogs
+            _is_behind(context, then, memory.subscriptions.get(then.name), position)
+            for then, position in self.awaited
         )
+
+
+def _is_behind(
+    context: StoreContext, then: SubscriptionState, now: SubscriptionState | None, position: int
+) -> bool:
+    """Return whether a subscription is still what it was `then`, and has not got to `position` since."""
+    if now is None:
+        return False
+    if now is then:
+        return not now.is_projection or context.reported_by(now) < position
+    is_same = (now.generation, now.definition, now.options) == (then.generation, then.definition, then.options)
+    return is_same and now.checkpoint < position
 
 
 @dataclass
@@ -58,7 +74,7 @@ class _Pass:
 
 
 class Round:
-    """One round of a store's policies. With `force`, events go even if a subscription still needs them.
+    """One round of a store's policies.
 
     `held` outlives the round. It has the streams whose old events a subscription needs.
     """
@@ -69,14 +85,11 @@ class Round:
         streams: LocalStreams,
         near: NearLimits,
         held: dict[str, Hold],
-        *,
-        force: bool,
     ) -> None:
         self._context = context
         self._streams = streams
         self._near = near
         self._held = held
-        self._force = force
         self._removed = 0
         self._failed_archives: set[str] = set()
         self._nearly_due: dict[RetentionPolicy, dict[str, StreamInfo]] = {}
@@ -139,7 +152,7 @@ class Round:
 
     def _may_shorten(self, policy: RetentionPolicy, stream_id: str) -> bool:
         policies = self._context.memory.state.policies
-        is_held = not self._force and stream_id in self._held and self._held[stream_id].lasts(self._context)
+        is_held = stream_id in self._held and self._held[stream_id].lasts(self._context)
         lacks_archive = self._failed_archives and self._failed_archives & archives_of(policies, stream_id)
         return policy in policies and not is_held and not lacks_archive
 
@@ -149,8 +162,7 @@ class Round:
         """Take some of the `waiting` streams, and shorten them in one batch. `early` includes the nearly due ones."""
         context = self._context
         before_us = self._before_us(policy)
-        # A policy never skips roll-ups, not even on a full disk.
-        how = Options(ignore_holds=self._force, policy=policy)
+        how = Options(policy=policy)
         batch: RemovalBatch | None = None
         holds: dict[str, Hold] = {}
         while waiting and not (batch and batch.is_full):
@@ -159,7 +171,7 @@ class Round:
                 continue
             batch = batch or await RemovalBatch.begin(context)
             try:
-                _, head, (first, end, last, _), _ = await find_surplus(context, policy, stream, before_us)
+                _, head, (first, end, last, _), *_ = await find_surplus(context, policy, stream, before_us)
                 if end - first >= (nearly_due_at if early else due_at)(last + 1 - first):
                     await batch.add(removal := self._streams.removal(stream.stream_id, head, end, how))
                     if removal.holding:
@@ -186,15 +198,17 @@ class Round:
         version = min(end, held + due_at(last + 1 - held)) - 1
         page = await read_page(context, removal.stream_id, version, 1, 1, backward=False)
         position = min((each.position for each in page.events), default=0)
-        slowest = [each for each in removal.holding if each.held == held]
-        return Hold(slowest, position, policies, context.loop.time() + HELD_S)
+        awaited = []
+        for state in (each.state for each in removal.holding if each.held == held):
+            selector = compile_selector(state.definition)
+            through = await last_selected(context, selector, removal.stream_id, held, version + 1)
+            awaited.append((state, min(position, through)))
+        return Hold(awaited, policies, context.loop.time() + HELD_S)
 
     def _pass_over(self, errors: Iterable[ShoalError]) -> None:
         """Raise the first error that may concern other streams too."""
-        # Either another call has changed the stream, or the health report or the plan shows the problem.
-        own = (StreamNotFound, StreamTombstoned, Outdated, DatabaseCorrupt, DiskFull)
         for error in errors:
             if isinstance(error, ArchiveUnavailable):
                 self._failed_archives.add(error.facts["archive"])
-            elif not isinstance(error, own):
+            elif not isinstance(error, OF_ONE_STREAM):
                 raise error

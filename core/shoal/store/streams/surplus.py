@@ -10,10 +10,10 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from shoal.model.machine.head import Head
-from shoal.model.machine.retention_policies import end_limited_by_snapshot
 from shoal.model.time.timestamps import EARLIEST_US
 from shoal.store.common.ports import Surplus
 from shoal.store.pipeline.context import StoreContext
+from shoal.store.reads.snapshot_holds import snapshot_holds
 from shoal.store.reads.stream_reads import live_head
 from shoal.store.streams.scavenging import first_retained
 from shoal.types import RetentionPolicy, StreamInfo
@@ -26,13 +26,15 @@ MIN_FRACTION: Final = 16
 class Found(NamedTuple):
     """The events that a retention policy would remove from one stream.
 
-    `recent` is the version of the first event that the limits on age and count would keep.
+    `recent` is the version of the first event that the limits on age and count would keep. `classes` has the classes
+    whose snapshots keep events before that, each with the first such version.
     """
 
     stream_id: str
     head: Head
     surplus: Surplus
     recent: int
+    classes: dict[str, int]
 
 
 def due_at(events: int) -> int:
@@ -53,26 +55,27 @@ def expired_before_us(policy: RetentionPolicy, now_us: int | None) -> int | None
 
 
 async def find_surplus(
-    context: StoreContext, policy: RetentionPolicy, stream: StreamInfo, before_us: int | None
+    context: StoreContext, policy: RetentionPolicy, stream: StreamInfo, before_us: int | None, *, ignore_snapshots: bool = False
 ) -> Found:
     """Return the events that the policy would remove from a stream. Raises StreamNotFound, StreamTombstoned."""
     stream_id = stream.stream_id
     last = stream.version
     head = await live_head(context, stream_id)
     # The limit that removes most decides `end`. The stream's last event always stays.
-    end = recent = 0
+    end = 0
     if before_us is not None:
         first_recent = await first_retained(context, stream_id, head, before_us)
-        end = recent = last if first_recent is None else min(last, first_recent)
+        end = last if first_recent is None else min(last, first_recent)
     if policy.max_count is not None:
-        end = recent = max(end, last + 1 - policy.max_count)
+        end = max(end, last + 1 - policy.max_count)
 
-    def limited(connection: object) -> Surplus:
-        # A stream's snapshot can hold back the removal by age and by count. The limit on bytes is applied afterwards,
-        # so no snapshot holds that back.
-        first = head.visible_from
-        snapshot = context.queries.covering_snapshot(connection, stream_id, last) if end > first else None
-        before_version = end_limited_by_snapshot(snapshot, first, end, last)
-        return context.queries.surplus(connection, stream_id, None, None, policy.max_bytes, before_version)
+    def limited(connection: object) -> Found:
+        # Snapshots can hold back the removal by age and by count. The limit on bytes is applied afterwards, so no
+        # snapshot holds that back.
+        queries = context.queries
+        classes = {} if ignore_snapshots else snapshot_holds(connection, queries, stream_id, head.visible_from, end)
+        before_version = min([end, *classes.values()])
+        surplus = queries.surplus(connection, stream_id, None, None, policy.max_bytes, before_version)
+        return Found(stream_id, head, surplus, end, classes if surplus.end < end else {})
 
-    return Found(stream_id, head, await context.read_applied(limited), recent)
+    return await context.read_applied(limited)

@@ -171,8 +171,8 @@ class RecentLosses:
                     "delete, scavenging or retention within the last day"
                 )
                 remedy = (
-                    f"see which with {command(store, 'read', LOSSES)}, and make up for that work. Wait for the "
-                    "subscription before you delete a stream, and replay parked events before they expire"
+                    f"see which with {command(store, 'read', LOSSES)}, and make up for that work. Only force, "
+                    "a nearly full disk or the subscription's `retention_hold_max_ms` lets such events go"
                 )
                 found.append(
                     Finding("subscription-lost-events", "warning", what, remedy, name, {"count": count})

@@ -27,7 +27,7 @@ from shoal.model.machine.subscriptions import (
     SubscriptionState,
 )
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.reads.retention_holds import before_replays, is_stalled
+from shoal.store.reads.retention_holds import is_stalled
 from shoal.store.subscriptions.dispatcher import Dispatcher
 from shoal.store.subscriptions.findings import MaySee, RecentLosses, Retries, find_parked
 from shoal.store.subscriptions.lag import Lag
@@ -35,7 +35,7 @@ from shoal.store.subscriptions.projection_progress import ProjectionProgress
 from shoal.store.subscriptions.requests import require_same, state_of
 from shoal.store.subscriptions.stalls import Stalls
 from shoal.store.subscriptions.wakeup_index import WakeupIndex
-from shoal.types import SubscriptionStats
+from shoal.types import MAX_VERSION, SubscriptionStats
 
 SCAN_LIMIT = 100_000
 """The maximum number of payloads that one call inspects while counting subscription lag."""
@@ -108,16 +108,15 @@ class Progress:
         created_us = state.created_us
         progress_before = (state.checkpoint, len(state.settled))
         parked = await context.read_applied(context.queries.parked_count, name)
-        replays = await context.read_applied(context.queries.replaying, name, 0, 1) if parked else []
+        firsts = await context.read_applied(context.queries.first_parked, name, MAX_VERSION, None) if parked else ()
         await self._count(require_same(self._context, name, created_us), sharing)
         state = require_same(self._context, name, created_us)
         head = context.memory.state.position
         lag = self.lag_of(state)
         delivered, redeliveries = self._delivered(name)
         delivery = self.delivery_of(name)
-        holds_after = min([lag.settled_through, *(each.position - 1 for each in replays)])
-        holds_after = before_replays(context, name, holds_after, None)
-        holds = state.protects_events and holds_after < head and not is_stalled(context, state)
+        holds_after = min([lag.settled_through, *(each - 1 for each in firsts if each is not None)])
+        holds = holds_after < head and not is_stalled(context, state)
         stats = SubscriptionStats(
             name=name,
             checkpoint=state.checkpoint,
