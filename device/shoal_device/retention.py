@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final, cast
 
-from shoal.base.wildcard import compile_wildcard
 from shoal.errors import BeginningRemoved, EventsLost, Forbidden, InvalidRequest, NotFound, StreamNotFound
 from shoal.store.api import Store
 from shoal.types import ANY_VERSION, NewEvent
+
+if TYPE_CHECKING:
+    from shoal.client.retention import RemoteRetention
+    from shoal.store.retention import LocalRetention
 
 KEPT_BYTES: Final = 1_000_000_000
 """The size limit for each stream.
@@ -28,11 +31,17 @@ MARK: Final = "default_retention_bytes"
 """The field that identifies the marker event, which records that the default retention policy has been set."""
 
 
-class DefaultRetention:
-    """Sets the default retention policy, once, for each of `stream_ids` that has no policy yet.
+async def provide(store: Store, pattern: str, max_bytes: int, *, create: bool) -> None:
+    """Call `provide` of the store's policies, which is no part of the public interface."""
+    retention = cast("RemoteRetention | LocalRetention", store.retention)
+    await retention.provide(pattern, max_bytes, create=create)
 
-    To remember that this was done, it appends a marker event to the first stream. If retention later removes that
-    event, the stream's snapshots still contain the marker.
+
+class DefaultRetention:
+    """Gives each of `stream_ids` a built-in policy, once, or converts the policy that an earlier release has set.
+
+    A marker event in the first stream records that the policies were set, so that no release adds a removed one again.
+    If retention later removes that event, the stream's snapshots still contain the marker.
     """
 
     def __init__(
@@ -58,36 +67,43 @@ class DefaultRetention:
         if self._done or self._polls_to_wait > 0:
             return self._done
         self._polls_to_wait = POLLS_AFTER_REFUSAL
+        is_new = True
         try:
-            self._done = await self._set()
+            is_new = await self._is_new()
+            self._done = await self._create() if is_new else await self._convert()
         except (Forbidden, InvalidRequest, NotFound) as error:
-            # The token lacks the permission, the store has too many policies, or it does not exist.
-            self._warn_once(str(error))
+            # The token lacks the permission, the store has too many policies or does not exist, or the node is older.
+            # Existing policies still limit the readings, so an agent without an admin's token has nothing to report.
+            if is_new:
+                self._warn_once(str(error))
         return self._done
 
-    async def _set(self) -> bool:
-        readings = self._stream_ids[0]
+    async def _is_new(self) -> bool:
         try:
-            if MARK in (await self._store.aggregate(readings)).state:
-                return True
+            return MARK not in (await self._store.aggregate(self._stream_ids[0])).state
         except BeginningRemoved:  # a user has already removed old readings, so set no default policy
-            return True
+            return False
         except EventsLost:  # the marker may be among them, and a policy that a user removed must not return
-            return True
+            return False
         except StreamNotFound:  # no reading is stored yet, so the stream does not exist
-            pass
-        patterns = [compile_wildcard(policy.pattern) for policy in await self._store.retention.list()]
-        free = [each for each in self._stream_ids if not any(matches(each) for matches in patterns)]
-        for stream_id in free:
+            return True
+
+    async def _create(self) -> bool:
+        for stream_id in self._stream_ids:
             if await self._events(stream_id) > self._kept_bytes // LARGE_EVENT_BYTES:
                 self._warn_once(
                     f"{stream_id} already has many events, which a default policy might remove at once"
                 )
                 return False
-        for stream_id in free:
-            await self._store.retention.set(stream_id, max_bytes=self._kept_bytes)
+        for stream_id in self._stream_ids:
+            await provide(self._store, stream_id, self._kept_bytes, create=True)
         mark = NewEvent(RETENTION_SET, {MARK: self._kept_bytes})
-        await self._store.streams.append(readings, ANY_VERSION, [mark])
+        await self._store.streams.append(self._stream_ids[0], ANY_VERSION, [mark])
+        return True
+
+    async def _convert(self) -> bool:
+        for stream_id in self._stream_ids:
+            await provide(self._store, stream_id, self._kept_bytes, create=False)
         return True
 
     async def _events(self, stream_id: str) -> int:
@@ -101,7 +117,7 @@ class DefaultRetention:
         if not self._warned:
             readings = self._stream_ids[0]
             self._report(
-                f"readings are kept until the disk is full: {why}. To keep only the latest: "
+                f"readings have no default limit: {why}. Unless you have a policy for them, set one: "
                 f"`shoal retention set '{readings}*' --max-bytes {self._kept_bytes // 10**6}M`"
             )
         self._warned = True

@@ -67,5 +67,34 @@ def overlap(one: str, other: str, never_first: str = "") -> bool:
     return bool(reached >> len(fixed) & 1)
 
 
+def covers(wide: str, narrow: str) -> bool:
+    """Return whether `wide` matches every text that `narrow` matches, in one step for each character of both."""
+    # `text` is the shortest text that `narrow` matches. Bit i of `places[c]` is set if `text[i]` is c, and bit i of
+    # `stars` if `narrow` has a star before `text[i]`.
+    text = narrow.replace("*", "")
+    places: dict[str, int] = {}
+    stars = index = 0
+    for character in narrow:
+        if character == "*":
+            stars |= 1 << index
+        else:
+            places[character] = places.get(character, 0) | 1 << index
+            index += 1
+    places["?"] = (1 << len(text)) - 1
+    # A *gap* of `wide` is a run of wildcards that includes a star. Only a gap can match all that a star of `narrow`
+    # stands for. Bit i of `reached` is set if the part of `wide` read so far can match the first i characters.
+    reached = 1
+    follows_gap = False
+    for part in re.findall(r"[*?]+|[^*?]+", wide):
+        if "*" in part:
+            reached = -(reached & -reached) << part.count("?")  # all bits from the lowest set bit upwards
+            follows_gap = True
+            continue
+        for character in part:
+            reached = (reached & places.get(character, 0) & (-1 if follows_gap else ~stars)) << 1
+            follows_gap = False
+    return bool((reached if follows_gap else reached & ~stars) >> len(text) & 1)
+
+
 def _literal(run: str) -> str:
     return ".".join(re.escape(part) for part in run.split("?"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import builtins
+from typing import Literal
 
 from shoal.store import api
 from shoal.sync.link import Runner
@@ -25,8 +26,9 @@ class Retention:
         max_age_ms: int | None = None,
         max_count: int | None = None,
         max_bytes: int | None = None,
-        archive: str | None = None,
+        archive: str | Literal[False] | None = None,
         roll_up_ms: int | None = None,
+        force: bool = False,
     ) -> RetentionPlan:
         return self._loop.call(
             self._retention.set(
@@ -37,6 +39,7 @@ class Retention:
                 max_bytes=max_bytes,
                 archive=archive,
                 roll_up_ms=roll_up_ms,
+                force=force,
             )
         )
 

@@ -59,7 +59,7 @@ from shoal.model.machine.head import Head, require_live, successive_heads
 from shoal.model.machine.imports import begun, imported, unknown_events
 from shoal.model.machine.outdated import Outdated
 from shoal.model.machine.removed_positions import Removed
-from shoal.model.machine.retention_policies import with_archive, with_policy, without_policy
+from shoal.model.machine.retention_policies import from_stored, with_policy, without_policy
 from shoal.model.machine.roll_ups import RollUpsChanged, change_of, roll_up_ms_of
 from shoal.model.machine.stored_ids import StoredId, StoredIds, encode_tags, removed_duplicate
 from shoal.model.machine.subscriptions import (
@@ -615,7 +615,7 @@ def _retain(
         return Decision(change, None)
     intervals = {**state.roll_up_ms}
     if isinstance(command, SetRetention):
-        state.policies = with_policy(state.policies, with_archive(command.policy, command.policy.archive))
+        state.policies = with_policy(state.policies, from_stored(command.policy))
         if isinstance(command, SetRollingRetention):
             intervals[command.policy.name] = command.roll_up_ms
     else:

@@ -40,7 +40,7 @@ from shoal.model.machine.machine import (
     TimesCorrected,
     simple_changes,
 )
-from shoal.model.machine.retention_policies import with_archive
+from shoal.model.machine.retention_policies import from_stored, to_stored
 from shoal.model.machine.roll_ups import RollUpsChanged
 from shoal.model.machine.sizes import EVENT_ROW_BYTES, row_bytes
 from shoal.model.machine.stored_ids import decode_tags
@@ -144,11 +144,7 @@ class StoreDb:
             int(meta.get("epoch_us", 0)),
             int(meta.get("deleted_ids", 0)),
             decode_corrections(meta.get(CORRECTIONS)),
-            # `with_archive` turns a policy without an archive back into the plain type, which earlier releases can
-            # read.
-            tuple(with_archive(each, each.archive) for each in _decode_policies(meta["policies"]))
-            if "policies" in meta
-            else (),
+            tuple(map(from_stored, _decode_policies(meta["policies"]))) if "policies" in meta else (),
             _decode_intervals(meta["roll_up_ms"]) if "roll_up_ms" in meta else {},
             int(meta.get("roll_up_removals", 0)),
         )
@@ -200,7 +196,7 @@ class StoreDb:
                 case StreamDeleted():
                     self._delete(change)
                 case PoliciesChanged():
-                    self.db.meta["policies"] = _encode_policies(change.policies)
+                    self.db.meta["policies"] = _encode_policies([*map(to_stored, change.policies)])
                     if state.roll_up_ms or "roll_up_ms" in self.db.meta:
                         self.db.meta["roll_up_ms"] = _encode_policies(state.roll_up_ms)
                 case StreamCut():

@@ -36,7 +36,8 @@ _RollUp = Annotated[
 class SentPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Limits for each stream that `pattern` matches: the age, the number, and the total size of its events.
 
-    At least one limit is needed. The oldest events are removed while a limit is exceeded.
+    At least one limit is needed. The oldest events are removed while a limit is exceeded. A policy that is sent without
+    `archive` has none afterwards. `force` sets a policy that overrules a narrower one, or that a wider one overrules.
     """
 
     pattern: Pattern
@@ -45,18 +46,27 @@ class SentPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     max_bytes: _Limit | None = None
     archive: ArchiveName | None = None
     roll_up_ms: _RollUp | None = None
+    force: bool = False
+
+
+class SentBuiltIn(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The size limit of a built-in policy, and whether to add the policy if it is missing."""
+
+    max_bytes: _Limit
+    create: bool
 
 
 class PolicyList(msgspec.Struct, frozen=True):
     """All retention policies, sorted by name.
 
     For each policy that archives events, `archives` maps the policy's name to the archive's name. For each policy
-    that keeps roll-ups, `roll_ups` maps its name to its `roll_up_ms`.
+    that keeps roll-ups, `roll_ups` maps its name to its `roll_up_ms`. `built_in` names shoal's own policies.
     """
 
     policies: list[RetentionPolicy]
     archives: dict[str, str]
     roll_ups: dict[str, int]
+    built_in: list[str]
 
 
 class ExplainedPlan(RetentionPlan, frozen=True, kw_only=True):
@@ -92,7 +102,8 @@ async def put(call: Call, query: NoQuery) -> web.StreamResponse:
     The response says what the policy will remove, and lists other policies that would have kept some of those events.
     """
     sent = await call.decoded(SentPolicy)
-    return call.respond(await call.store.retention.set(name=call.ids["name"], **msgspec.structs.asdict(sent)))
+    fields = msgspec.structs.asdict(sent) | {"archive": False if sent.archive is None else sent.archive}
+    return call.respond(await call.store.retention.set(name=call.ids["name"], **fields))
 
 
 @ROUTES.add(
@@ -109,8 +120,26 @@ async def preview(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond like PUT, but change nothing. The amounts include expired events even if `age_counts` is false."""
     sent = await call.decoded(SentPolicy)
     policy = RetentionPolicy(call.ids["name"], sent.pattern, sent.max_age_ms, sent.max_count, sent.max_bytes)
-    plan = await call.store.retention.preview(with_archive(policy, sent.archive), sent.roll_up_ms)
-    return call.respond(plan)
+    policy = with_archive(policy, sent.archive)
+    return call.respond(await call.store.retention.preview(policy, sent.roll_up_ms, force=sent.force))
+
+
+@ROUTES.add(
+    "POST",
+    f"{_ONE}/built-in",
+    "admin",
+    "Provide one of shoal's own policies",
+    Response("The policy has been provided, now or earlier"),
+    Body(SentBuiltIn),
+)
+async def provide(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Let a board's agent add a built-in policy, whose name is its pattern. Only the first call for a name counts.
+
+    An existing policy of that name becomes built in if `max_bytes` is its only setting, and otherwise stays as it is.
+    """
+    sent = await call.decoded(SentBuiltIn)
+    await call.store.retention.provide(call.ids["name"], sent.max_bytes, create=sent.create)
+    return web.Response(status=204)
 
 
 @ROUTES.add(
@@ -149,8 +178,9 @@ async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
     # Older clients refuse a policy that has an `archive` or `roll_up_ms` field, so these go in separate maps.
     archives = {each.name: each.archive for each in policies if each.archive is not None}
     roll_ups = {each.name: each.roll_up_ms for each in policies if each.roll_up_ms is not None}
+    built_in = [each.name for each in policies if each.built_in]
     return call.respond_with_data(
-        PolicyList([with_archive(each, None) for each in policies], archives, roll_ups)
+        PolicyList([with_archive(each, None) for each in policies], archives, roll_ups, built_in)
     )
 
 
