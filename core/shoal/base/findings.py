@@ -73,7 +73,9 @@ def _merged(group: list[Finding]) -> Finding:
     data = {key: value for each in reversed(group) for key, value in each.data.items()}
     # A symptom that holds events keeps the sentence that says how to release them.
     releases = (each.data["release"] for each in group[1:] if "release" in each.data)
-    remedy = ". ".join([group[0].remedy, *dict.fromkeys(each for each in releases if each not in group[0].remedy)])
+    remedy = ". ".join(
+        [group[0].remedy, *dict.fromkeys(each for each in releases if each not in group[0].remedy)]
+    )
     return msgspec.structs.replace(group[0], what="; ".join(texts[:_QUOTED]) + more, remedy=remedy, data=data)
 
 

@@ -30,8 +30,6 @@ from shoal.model.reads.query import check_reached
 from shoal.model.reads.selection import Selection
 from shoal.types import Beginning, Subscription, SubscriptionOptions, SubscriptionType
 
-HOLD_MS: Final = 30 * 86_400_000
-"""The default time for which a subscription protects its unacknowledged events from removal."""
 OUTPUT_PREFIX: Final = "$output:"
 """An output connector stores its progress in a subscription, named with this prefix plus the output's name."""
 PROJECTION_PREFIX: Final = "$projection:"
@@ -81,11 +79,6 @@ class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def is_projection(self) -> bool:
         """Whether the subscription mirrors a projection's tables. It then has no consumers, and records no losses."""
         return self.definition.type == "projection"
-
-    @property
-    def protects_events(self) -> bool:
-        """Whether removals wait for the subscription. Nobody asks for a projection's, so it must not fill the disk."""
-        return not self.is_projection or self.options.retention_hold_max_ms is not None
 
     @property
     def subscription(self) -> Subscription:
@@ -379,18 +372,3 @@ def _settle(state: Clocked, known: SubscriptionState, command: Settle) -> Outcom
         advanced_us=state.epoch_us if moved else known.advanced_us,
     )
     return SubscriptionChanged(changed, command.park, command.unpark), SubscriptionResult(changed)
-
-
-def holds(state: SubscriptionState, epoch_us: int) -> bool:
-    """Return whether, at time `epoch_us`, the subscription protects all its unacknowledged events from removal.
-
-    Returns false once the subscription has made no progress for `retention_hold_max_ms`. From then on, it protects only
-    events that are younger than `retention_hold_max_ms`.
-    """
-    return epoch_us - state.advanced_us <= hold_ms(state) * 1_000
-
-
-def hold_ms(state: SubscriptionState) -> int:
-    """Return how long the subscription protects its unacknowledged events from removal."""
-    given = state.options.retention_hold_max_ms
-    return HOLD_MS if given is None else given

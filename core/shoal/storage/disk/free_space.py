@@ -62,6 +62,11 @@ class FreeSpace:
             f"the disk is full: once {wanted:,} bytes are free at {data_dir}, appends resume automatically"
         )
 
+    @property
+    def missing_reserve_bytes(self) -> int:
+        """The free space that the reserve will take once it is allocated again. Never read this on the event loop."""
+        return 0 if self._reserve.held else self._reserve_bytes
+
     def keep(self) -> None:
         """Reserve disk space by allocating a file in the background.
 

@@ -159,6 +159,23 @@ class Writer:
         """Commit, then run `job` on the writer thread before anything else is applied. Raises what `job` raises."""
         return await run_job(self._worker, lambda: self._commit_and(job))
 
+    async def run(self, job: Callable[[], T]) -> T:
+        """Run `job` on the writer thread, after the entries that are queued. Raises what `job` raises."""
+        return await run_job(self._worker, partial(self._unless_broken, job))
+
+    async def reclaim_now(self, pending_bytes: int) -> None:
+        """Remove the rows of deleted events without a wait or a pause. Also commit if `pending_bytes` are pending."""
+        engine = self._engine
+
+        def has_work() -> bool:
+            for store in engine.sound_stores:
+                store.reclaimer.stop_waiting()
+            return is_reclaiming(engine) or engine.bytes_pending >= pending_bytes
+
+        more = await self.run(has_work)
+        while more:
+            more = await self.commit_and(partial(is_reclaiming, engine))
+
     async def raise_file_level(self, level: int) -> None:
         """Durably record in the database files that opening them needs feature level `level`.
 

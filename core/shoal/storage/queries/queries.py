@@ -46,7 +46,13 @@ from shoal.storage.queries.retention import (
     misdated_streams,
     near_limits,
 )
-from shoal.storage.queries.snapshots import covering_snapshot, latest_snapshots, snapshot_sizes, snapshots, starts
+from shoal.storage.queries.snapshots import (
+    covering_snapshot,
+    latest_snapshots,
+    snapshot_sizes,
+    snapshots,
+    starts,
+)
 from shoal.storage.queries.stream_search import stream_ids
 from shoal.storage.queries.streams import (
     head,
@@ -67,7 +73,6 @@ __all__ = [
     "count_readable",
     "count_snapshots_and_tombstones",
     "covering_snapshot",
-    "latest_snapshots",
     "cut_streams",
     "event_rows",
     "events_at",
@@ -91,6 +96,7 @@ __all__ = [
     "last_cut",
     "last_event_us",
     "last_ids",
+    "latest_snapshots",
     "matching_positions",
     "may_have_snapshot",
     "misdated_streams",

@@ -88,7 +88,7 @@ def covering_snapshot(connection: apsw.Connection, stream_id: str, last: int) ->
 
 @reads(about_stream)
 def latest_snapshots(connection: apsw.Connection, stream_id: str, low: int) -> list[Snapshot]:
-    """Return the latest usable snapshot with each metadata, from version `low` on, in ascending order and without data."""
+    """Return the latest usable snapshot with each metadata from version `low` on, oldest first and without data."""
     stream_head = head(connection, stream_id)
     if stream_head is None or not stream_head.live:
         return []

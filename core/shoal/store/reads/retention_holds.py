@@ -116,13 +116,16 @@ class _Search(NamedTuple):
                 may_match = (
                     self.has_parked
                     or step == 1
-                    or await last_selected(self.context, self.selector, self.stream_id, at, stop) > self.reached
+                    or await last_selected(self.context, self.selector, self.stream_id, at, stop)
+                    > self.reached
                 )
                 if may_match and (version := await self._first_in_rows(at, stop)) is not None:
                     return version
                 at = stop
                 step = min(SCAN_LIMIT, 16 * step)
-        except DatabaseCorrupt:  # Nobody can tell whether unreadable events are needed, so only force removes them.
+        except (
+            DatabaseCorrupt
+        ):  # Nobody can tell whether unreadable events are needed, so only force removes them.
             return at
         return None
 
@@ -132,7 +135,9 @@ class _Search(NamedTuple):
         settled = {*self.state.settled}
         while at < end and (rows := await read(queries.stream_rows, self.stream_id, at, end - 1, PAGE)):
             positions = [row[POSITION] for row in rows]
-            parked = {*await read(queries.parked_among, self.state.name, positions)} if self.has_parked else ()
+            parked = (
+                {*await read(queries.parked_among, self.state.name, positions)} if self.has_parked else ()
+            )
             for position, row in zip(positions, rows, strict=True):
                 is_due = position > self.reached and position not in settled
                 if position in parked or (is_due and selects(self.selector, row)):
@@ -141,8 +146,10 @@ class _Search(NamedTuple):
         return None
 
 
-async def last_selected(context: StoreContext, selector: Selector, stream_id: str, first: int, end: int) -> int:
-    """Return a position after which the selector matches none of at most `SCAN_LIMIT` versions. This reads no payload."""
+async def last_selected(
+    context: StoreContext, selector: Selector, stream_id: str, first: int, end: int
+) -> int:
+    """Return a position after which the selector matches none of these versions, judging by their types and tags."""
     selection = selector.selection
     if not (selection.types or selection.tags):
         return MAX_VERSION
@@ -170,7 +177,9 @@ def may_hold(context: StoreContext) -> Callable[[str], bool]:
     """Return a test of whether any subscription may have a backlog in a stream, which reads nothing."""
     memory = context.memory
     known = memory.subscriptions.values()
-    behind = (each for each in known if each.checkpoint < memory.state.position or each.name in context.parked())
+    behind = (
+        each for each in known if each.checkpoint < memory.state.position or each.name in context.parked()
+    )
     selectors = [compile_selector(each.definition) for each in behind]
     return lambda stream_id: any(selects_stream(each, stream_id) for each in selectors)
 

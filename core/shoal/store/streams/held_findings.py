@@ -26,13 +26,17 @@ def held_by_subscription(store: str, stream_id: str, backlog: Backlog) -> Findin
     group, name, verb = "subscription", state.name, "delete"
     if state.owner is Owner.OUTPUT:
         group, name, verb = "output", output_name(state), "remove"
-    holder = f"projection {name.removeprefix(PROJECTION_PREFIX)!r}" if state.is_projection else f"{group} {name!r}"
+    holder = (
+        f"projection {name.removeprefix(PROJECTION_PREFIX)!r}" if state.is_projection else f"{group} {name!r}"
+    )
     subject = f"subscription/{state.name}"
     if backlog.is_parked:
         remedy = f"Correct the cause, and run {command(store, group, 'replay', name)}"
         release = f"To give up the parked events, run {command(store, group, 'skip', name)}"
         return held(stream_id, f"{subject}/parked", f"{holder} has parked them", remedy, release)
-    release = f"If nothing needs {holder} any more, release its events with {command(store, group, verb, name)}"
+    release = (
+        f"If nothing needs {holder} any more, release its events with {command(store, group, verb, name)}"
+    )
     why = f"{holder} has not {'sent' if state.owner is Owner.OUTPUT else 'processed'} them"
     return held(stream_id, subject, why, "Let it catch up", release).due_to(cause_of_delay(store, state))
 

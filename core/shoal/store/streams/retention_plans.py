@@ -11,7 +11,7 @@ the result. An `Effort` limits the work.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, suppress
 from operator import itemgetter
 from typing import Final, NamedTuple
@@ -19,27 +19,27 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from shoal.base.amounts import format_duration
-from shoal.base.findings import Finding, command
+from shoal.base.findings import Finding
 from shoal.base.text import counted
 from shoal.errors import DatabaseCorrupt, StreamNotFound, StreamTombstoned
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.machine.retention_policies import (
     archives_of,
+    gives_way,
     governs,
     share_streams,
     with_conflicts,
 )
 from shoal.model.machine.roll_ups import roll_up_ms_of
-from shoal.model.machine.subscriptions import Owner, cause_of_delay
 from shoal.model.time.steady_time import waiting_reason
 from shoal.model.time.timestamps import Microseconds
 from shoal.store.common.pages import first_survivor
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.retention_holds import Backlog, backlogs, may_hold
-from shoal.store.streams.held_findings import held, held_by_class, held_by_subscription
 from shoal.store.reads.stream_reads import live_head
 from shoal.store.series.roll_up_reports import RollUpReports, blocked_note, left_out_note
 from shoal.store.series.rolling_up import try_out
+from shoal.store.streams.held_findings import held, held_by_class, held_by_subscription
 from shoal.store.streams.near_limits import MOST_STREAMS, NearLimits
 from shoal.store.streams.streams import LocalStreams
 from shoal.store.streams.surplus import (
@@ -288,6 +288,7 @@ class Planner:
     ) -> AsyncIterator[Found | None]:
         """Yield the surplus of each stream that is worth planning. A final None says that the effort has run out."""
         deadline_s = self._loop.time() + effort.seconds
+        policies = self._context.memory.state.policies
         steps = streams = 0
         async with aclosing(self._candidates(policy, before_us, effort)) as candidates:
             async for stream, matters in candidates:
@@ -296,7 +297,7 @@ class Planner:
                     yield None
                     return
                 steps += 1
-                if stream is None or not matters:
+                if stream is None or not matters or gives_way(policy, policies, stream.stream_id):
                     continue
                 try:
                     yield await find_surplus(self._context, policy, stream, before_us)

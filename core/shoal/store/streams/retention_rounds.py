@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 
 from shoal.errors import DatabaseCorrupt, DiskFull, ShoalError, StreamNotFound, StreamTombstoned
 from shoal.model.delivery.selectors import compile_selector
-from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.machine.outdated import Outdated
-from shoal.model.machine.retention_policies import archives_of
+from shoal.model.machine.retention_policies import archives_of, gives_way
+from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.store.common.archives import ArchiveUnavailable
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.retention_holds import last_selected
@@ -32,7 +32,14 @@ HELD_S: Final = 600.0
 """If a subscription still needs a stream's old events, retention skips that stream for at most this many seconds."""
 NEARLY_DUE_MAX: Final = 4_096
 """The most streams that are shortened early, together with those that are due."""
-OF_ONE_STREAM: Final = (StreamNotFound, StreamTombstoned, Outdated, DatabaseCorrupt, DiskFull, ArchiveUnavailable)
+OF_ONE_STREAM: Final = (
+    StreamNotFound,
+    StreamTombstoned,
+    Outdated,
+    DatabaseCorrupt,
+    DiskFull,
+    ArchiveUnavailable,
+)
 """The errors after which other streams can be shortened. Another call has changed the stream, or a finding tells."""
 
 
@@ -61,7 +68,11 @@ def _is_behind(
         return False
     if now is then:
         return not now.is_projection or context.reported_by(now) < position
-    is_same = (now.generation, now.definition, now.options) == (then.generation, then.definition, then.options)
+    is_same = (now.generation, now.definition, now.options) == (
+        then.generation,
+        then.definition,
+        then.options,
+    )
     return is_same and now.checkpoint < position
 
 
@@ -154,7 +165,7 @@ class Round:
         policies = self._context.memory.state.policies
         is_held = stream_id in self._held and self._held[stream_id].lasts(self._context)
         lacks_archive = self._failed_archives and self._failed_archives & archives_of(policies, stream_id)
-        return policy in policies and not is_held and not lacks_archive
+        return policy in policies and not (is_held or lacks_archive or gives_way(policy, policies, stream_id))
 
     async def _shorten_some(
         self, policy: RetentionPolicy, waiting: deque[StreamInfo], *, early: bool

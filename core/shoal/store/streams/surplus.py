@@ -55,7 +55,12 @@ def expired_before_us(policy: RetentionPolicy, now_us: int | None) -> int | None
 
 
 async def find_surplus(
-    context: StoreContext, policy: RetentionPolicy, stream: StreamInfo, before_us: int | None, *, ignore_snapshots: bool = False
+    context: StoreContext,
+    policy: RetentionPolicy,
+    stream: StreamInfo,
+    before_us: int | None,
+    *,
+    ignore_snapshots: bool = False,
 ) -> Found:
     """Return the events that the policy would remove from a stream. Raises StreamNotFound, StreamTombstoned."""
     stream_id = stream.stream_id
@@ -73,7 +78,9 @@ async def find_surplus(
         # Snapshots can hold back the removal by age and by count. The limit on bytes is applied afterwards, so no
         # snapshot holds that back.
         queries = context.queries
-        classes = {} if ignore_snapshots else snapshot_holds(connection, queries, stream_id, head.visible_from, end)
+        classes = (
+            {} if ignore_snapshots else snapshot_holds(connection, queries, stream_id, head.visible_from, end)
+        )
         before_version = min([end, *classes.values()])
         surplus = queries.surplus(connection, stream_id, None, None, policy.max_bytes, before_version)
         return Found(stream_id, head, surplus, end, classes if surplus.end < end else {})

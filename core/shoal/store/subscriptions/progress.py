@@ -108,7 +108,11 @@ class Progress:
         created_us = state.created_us
         progress_before = (state.checkpoint, len(state.settled))
         parked = await context.read_applied(context.queries.parked_count, name)
-        firsts = await context.read_applied(context.queries.first_parked, name, MAX_VERSION, None) if parked else ()
+        firsts = (
+            await context.read_applied(context.queries.first_parked, name, MAX_VERSION, None)
+            if parked
+            else ()
+        )
         await self._count(require_same(self._context, name, created_us), sharing)
         state = require_same(self._context, name, created_us)
         head = context.memory.state.position

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from shoal.base.amounts import format_size
 from shoal.base.text import first_few
 from shoal.errors import NotFound, StreamNotFound, StreamTombstoned
+from shoal.model.reads.snapshot_kinds import HOLDER_PREFIX
 from shoal.model.time.timestamps import EARLIEST_US
 from shoal.store.api import Store
 from shoal.store.common.pages import first_survivor
@@ -55,11 +56,11 @@ _MAX_STREAMS_NAMED = 5
     type=click.IntRange(1, MAX_VERSION),
     help="Keep at least this many of the newest events.",
 )
-@click.option("--no-snapshot", is_flag=True, help="Remove events even if no snapshot covers them.")
+@click.option("--no-snapshot", is_flag=True, help="Do not require a snapshot that covers the events.")
 @click.option(
     "--force",
     is_flag=True,
-    help="Remove events even if a subscription has not processed them, or their roll-ups cannot be written.",
+    help="Remove events even if a subscription or a snapshot needs them, or their roll-ups cannot be written.",
 )
 @archive_option
 @click.option(
@@ -87,11 +88,10 @@ def scavenge(
     """Permanently remove the oldest events of STREAM, or of all streams that match --pattern.
 
     This frees disk space. The other events keep their versions and positions, and the last event of a stream
-    always stays. A snapshot must cover the removed events (`shoal snapshot save`) so that `shoal aggregate`
-    still works, unless --no-snapshot is given.
+    always stays. A snapshot must cover the removed events, unless --no-snapshot is given. A program saves its own,
+    and `shoal snapshot save` serves a stream whose events have a $sum.
 
-    Events that a subscription has not processed are kept for its retention_hold_max_ms (30 days by default),
-    unless --force is given.
+    Events that a subscription, an output, a followed projection or a snapshot needs stay, unless --force is given.
 
     With --json it prints one document: {"stream_id", "first_version", "events", "bytes", "left", "dry_run", "held_by",
     "roll_ups", "notes"}; with --pattern {"streams": [such documents], "uncovered": [streams without snapshot], "next"}.
@@ -257,15 +257,21 @@ def _what(removed: Sequence[Scavenged]) -> str:
 def _explain_rest(done: Scavenged | ScavengedStreams) -> None:
     """Explain why fewer events were removed than requested, and what their roll-ups leave out."""
     _note_roll_ups(_streams(done))
-    if holders := {name for each in _streams(done) for name in each.held_by}:
-        names = ", ".join(map(visible, sorted(holders)))
+    holders = sorted({name for each in _streams(done) for name in each.held_by})
+    if names := ", ".join(visible(each) for each in holders if not each.startswith(HOLDER_PREFIX)):
         note(
             f"some events were kept because these subscriptions have not processed them: {names}; "
             "`shoal subscription show` shows the progress"
+        )
+    classes = (each.removeprefix(HOLDER_PREFIX) for each in holders if each.startswith(HOLDER_PREFIX))
+    if names := ", ".join(map(visible, classes)):
+        note(
+            f"some events were kept because they follow the latest snapshot of these classes: {names}; "
+            "save a newer one, delete it with `shoal snapshot delete --class`, or pass --force"
         )
     if isinstance(done, ScavengedStreams) and done.uncovered:
         names = first_few([*map(visible, done.uncovered)], _MAX_STREAMS_NAMED)
         note(
             f"in {names}, no snapshot covers the events to remove: "
-            "save one (from a program that has its own state, else with `shoal snapshot save`), or pass --no-snapshot"
+            "let your program save one, run `shoal snapshot save` if the events have a $sum, or pass --no-snapshot"
         )

@@ -10,6 +10,8 @@ events again and compares. If events are missing, that may give no answer, and t
 
 from __future__ import annotations
 
+import asyncio
+import sys
 from contextlib import suppress
 from typing import Any
 
@@ -18,19 +20,24 @@ import msgspec
 
 from shoal.aggregator import finalize, foldl
 from shoal.base.tagged import Sum, read_tag
+from shoal.base.text import counted
 from shoal.errors import InvalidRequest, NotFound, RemovedEventsWarning
 from shoal.model.event_json import snapshot_fields
-from shoal.model.reads.snapshot_kinds import AGGREGATE, KIND, kind_of, serves_aggregate
+from shoal.model.reads.snapshot_kinds import AGGREGATE, KIND, class_of, kind_of, serves_aggregate
 from shoal.store.api import Store
 from shoal.store.api.aggregation import FOLD_PAGE
 from shoal.types import MAX_VERSION, Snapshot
 from shoal_host.arguments.json_text import read_json
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
+from shoal_host.arguments.selection import pattern_option
 from shoal_host.terminal.exits import visible
 from shoal_host.terminal.output import brief_payload, local_time, note, print_json, print_result, print_table
+from shoal_host.terminal.progress import steps
 from shoal_host.terminal.risks import showing
 
 _VERSION = click.IntRange(0, MAX_VERSION)
+_STREAMS_AT_ONCE = 32
+"""Concurrent deletes share their syncs."""
 
 
 @click.group()
@@ -183,15 +190,54 @@ def _of_a_program(saved: Snapshot) -> InvalidRequest:
     )
 
 
-@snapshot.command(epilog=examples("shoal snapshot delete account-7 41", "shoal snapshot delete account-7"))
-@click.argument("stream_id", metavar="STREAM", type=NAME)
+@snapshot.command(
+    epilog=examples(
+        "shoal snapshot delete account-7 41",
+        "shoal snapshot delete account-7",
+        "shoal snapshot delete --class OldAccount --pattern 'account-*' --force",
+    )
+)
+@click.argument("stream_id", metavar="[STREAM]", type=NAME, required=False)
 @click.argument("version", type=_VERSION, required=False)
+@click.option(
+    "--class",
+    "class_name",
+    metavar="NAME",
+    type=NAME,
+    help="Delete only the snapshots of this class. `aggregate` includes those that name none.",
+)
+@pattern_option
 @click.option(
     "--force", is_flag=True, help="Also delete a snapshot that is all that remains of removed events."
 )
 @target_options
-def delete(target: Target, stream_id: str, *, force: bool, version: int | None, as_json: bool) -> None:
-    """Delete the snapshot of STREAM at VERSION, or all of them. It is not an error if there are none."""
+def delete(
+    target: Target,
+    stream_id: str | None,
+    *,
+    class_name: str | None,
+    pattern: str | None,
+    force: bool,
+    version: int | None,
+    as_json: bool,
+) -> None:
+    """Delete the snapshot of STREAM at VERSION, or all of them. It is not an error if there are none.
+
+    To release the events that a retired class holds, give its name as --class, with STREAM or --pattern.
+    """
+    if class_name is not None and version is None and (stream_id is None) != (pattern is None):
+        with showing(RemovedEventsWarning), steps(quiet=as_json or not sys.stderr.isatty()) as show:
+            show("deleting")
+            deleted = with_store(
+                target, lambda store: _delete_class(store, class_name, stream_id, pattern, force=force)
+            )
+        text = f"deleted {counted(deleted, 'snapshot')} of the class {visible(class_name)}"
+        print_result({"class": class_name, "deleted": deleted}, text, as_json=as_json)
+        return
+    if stream_id is None or class_name is not None or pattern is not None:
+        raise click.UsageError(
+            "give STREAM with or without VERSION, or --class with either STREAM or --pattern"
+        )
 
     async def delete_them(store: Store) -> tuple[bool, bool]:
         snapshots = store.snapshots
@@ -220,6 +266,29 @@ def delete(target: Target, stream_id: str, *, force: bool, version: int | None, 
     else:
         what = "snapshot" if version is None else f"snapshot {version}"
         click.echo(f"there is no {what} of {visible(stream_id)}: nothing was deleted")
+
+
+async def _delete_class(
+    store: Store, class_name: str, stream_id: str | None, pattern: str | None, *, force: bool
+) -> int:
+    """Delete the snapshots of a class, and return how many have gone."""
+    snapshots = store.snapshots
+
+    async def delete_in(name: str) -> int:
+        versions = [each.version for each in await snapshots.list(name) if class_of(each) == class_name]
+        for version in versions:
+            await snapshots.delete_at(name, version, force=force)
+        kept = [] if force or not versions else await snapshots.list(name)
+        return len({*versions} - {each.version for each in kept})
+
+    if stream_id is not None:
+        return await delete_in(stream_id)
+    deleted = 0
+    after = None
+    while streams := (await store.streams.list_page("", pattern, after, _STREAMS_AT_ONCE)).streams:
+        deleted += sum(await asyncio.gather(*(delete_in(each.stream_id) for each in streams)))
+        after = streams[-1].stream_id
+    return deleted
 
 
 def _row(one: Snapshot) -> tuple[object, ...]:

@@ -15,6 +15,7 @@ from shoal.http.protocol.params import NoQuery, Pattern, Text, Version
 from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.http.routes.store.retention import ArchiveName
 from shoal.http.routes.store.subscriptions import own_names
+from shoal.model.reads.snapshot_kinds import HOLDER_PREFIX
 from shoal.types import MAX_VERSION, Scavenged, ScavengedStreams
 
 _Count = Annotated[int, Meta(ge=1, le=MAX_VERSION)]
@@ -53,7 +54,7 @@ class SentRemoval(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     force: Annotated[
         bool,
         Meta(
-            description="Remove events even if subscriptions still need them, or their roll-ups cannot be written."
+            description="Remove events even if subscriptions or snapshots still need them, or their roll-ups cannot be written."
         ),
     ] = False
     limit: _Count | None = None
@@ -148,7 +149,10 @@ async def _without_other_names(call: Call, results: list[Scavenged]) -> list[Sca
     own = await own_names(call)
     return [
         msgspec.structs.replace(
-            each, held_by=sorted({name if name in own else HIDDEN for name in each.held_by})
+            each,
+            held_by=sorted(
+                {name if name in own or name.startswith(HOLDER_PREFIX) else HIDDEN for name in each.held_by}
+            ),
         )
         for each in results
     ]
