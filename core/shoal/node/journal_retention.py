@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from shoal.storage.disk.workers import Worker
+from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.engine.engine import Report
 from shoal.storage.engine.writer import Writer
 from shoal.storage.journal.journal import Journal
@@ -56,6 +56,12 @@ class JournalRetention:
             self._writer.make_durable(self._drop)
         if self._journal.needs_spare():
             self.prepare()
+
+    async def drop_now(self) -> None:
+        """Drop the segments that the latest commit has made needless, and wait for that."""
+        if self._journal.droppable(self._not_needed_through(self._consensus.durable_index)):
+            self._drop(await self._writer.checkpoint())
+            await run_job(self._journal_worker, lambda: None)
 
     def prepare(self) -> None:
         """Preallocate the next segment."""

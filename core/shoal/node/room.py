@@ -19,20 +19,21 @@ from shoal.base.findings import Finding, command
 from shoal.base.jobs import Failures, Job
 from shoal.base.text import counted
 from shoal.config import Config
+from shoal.node.journal_retention import JournalRetention
 from shoal.storage.disk.files import Files
 from shoal.storage.disk.free_space import RETRY_S, FreeSpace
 from shoal.storage.engine.engine import Engine
 from shoal.storage.engine.writer import Writer
 from shoal.store.local import LocalStore
+from shoal.store.pipeline.sequencer import Sequencer
 from shoal.store.reads.retention_holds import LOSSES
 from shoal.store.streams.making_room import Override, RoomMaker
 from shoal.types import Scavenged
 
-PAUSES_S: Final = (0.05, 10.0)
-"""The shortest and the longest time between two looks at the disks. Each commit causes a look too."""
-IDLE_PAUSE_S: Final = 1.0
-FASTEST_BYTES_PER_S: Final = 100_000_000
-"""The next look comes before a disk that fills at this rate is nearly full."""
+PAUSE_S: Final = 10.0
+"""The longest time between two looks at the disks, which other programs may fill too."""
+COPIES: Final = 4
+"""For a while, an append takes its size in the journal, the WAL and the database, and once more for its indexes."""
 REST_FACTOR: Final = 20
 """After an attempt that has not freed enough, the node rests this many times as long, unless the room shrinks."""
 QUOTA_S: Final = 3 * RETRY_S
@@ -76,6 +77,8 @@ class Room(Job):
         failures: Failures,
         *,
         stores: Callable[[], Mapping[str, LocalStore]],
+        sequencer: Sequencer,
+        journal_retention: JournalRetention,
         now_ms: Callable[[], int],
     ) -> None:
         self._data_dir = config.data_dir
@@ -85,6 +88,10 @@ class Room(Job):
         self._free_space = free_space
         self._failures = failures
         self._stores = stores
+        self._allowance = sequencer.allowance
+        self._journal_retention = journal_retention
+        self._flush = sequencer.decider.flush
+        """Passes the applied entries on to the writer."""
         self._now_ms = now_ms
         storage = config.storage
         # Appends stop once the journal's next segment would leave less than half of the reserve's size free. The other
@@ -97,13 +104,14 @@ class Room(Job):
         self._loop = asyncio.get_running_loop()
         self._woken = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
-        self._applied_index = 0
         self._refusing_since_s = inf
         self._in_vain: dict[tuple[str, ...], tuple[int, float]] = {}
         """For each disk on which too little could go, the room that was left, and the end of the rest."""
         self._overridden: dict[tuple[str, Override], _Overridden] = {}
 
     async def start(self) -> None:
+        self._allowance.ask = self._woken.set
+        self._allowance.grant(self._step_bytes, inf)
         self._task = asyncio.create_task(self._run())
 
     def committed(self) -> None:
@@ -115,37 +123,37 @@ class Room(Job):
             await asyncio.wait([self._task])
 
     async def _run(self) -> None:
-        shortest_s, pause_s = PAUSES_S
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(pause_s):
+                async with asyncio.timeout(PAUSE_S):
                     await self._woken.wait()
             self._woken.clear()
             try:
-                pause_s = await self._look()
+                await self._look()
             except Exception as error:  # noqa: BLE001 - a finding, until an attempt succeeds
                 self._failures.report(_JOB, error)
-                pause_s = IDLE_PAUSE_S
+                self._allowance.grant(self._step_bytes, inf)
             else:
                 self._failures.clear(_JOB)
-            pause_s = max(shortest_s, pause_s)
 
-    async def _look(self) -> float:
-        """Make room where it is needed, and return the time until the next look."""
-        pause_s = PAUSES_S[1]
+    async def _look(self) -> None:
+        """Make room where it is needed, and say how much may be written before the next look."""
         if not any(each.retention.applied() for each in self._stores().values()):
-            return pause_s
-        is_idle = self._applied_index == self._engine.applied_index
-        self._applied_index = self._engine.applied_index
+            self._allowance.grant(self._step_bytes, inf)
+            return
         is_refusing = self._free_space.full is not None
         self._refusing_since_s = min(self._refusing_since_s, self._loop.time()) if is_refusing else inf
-        for disk in await self._disks():
-            pause_s = min(pause_s, -(lack_bytes := self._lack_bytes(disk)) / FASTEST_BYTES_PER_S)
+        disks = await self._disks()
+        for disk in disks:
             left_bytes, until_s = self._in_vain.get(disk.stores, (0, 0.0))
             is_resting = self._loop.time() < until_s and disk.room_bytes > left_bytes - self._step_bytes // 2
-            if lack_bytes > 0 and not is_resting:
+            if self._lack_bytes(disk) > 0 and not is_resting:
                 await self._make_room(disk.stores)
-        return max(pause_s, IDLE_PAUSE_S) if is_idle else pause_s
+                disks = await self._disks()
+        # Appends that use up the margin wait for the next look. If nothing more can go, they fill the disk as usual.
+        spare_bytes = min((each.room_bytes for each in disks), default=0) - self._least_bytes
+        most_bytes = (max(0, spare_bytes) + 2 * self._step_bytes) / COPIES
+        self._allowance.grant(most_bytes / 2, most_bytes)
 
     def _lack_bytes(self, disk: _Disk) -> int:
         """Return how much more room the disk needs. A negative result is what it has to spare."""
@@ -157,7 +165,7 @@ class Room(Job):
     async def _make_room(self, names: tuple[str, ...]) -> None:
         began_s = self._loop.time()
         # What has been removed already may be enough, once its rows are gone.
-        await self._writer.reclaim_now(self._step_bytes)
+        await self._reclaim()
         disk = next((each for each in await self._disks() if each.stores == names), None)
         if disk is None or (lack_bytes := self._lack_bytes(disk)) <= 0:
             return
@@ -167,15 +175,21 @@ class Room(Job):
         else:
             stores = [store.retention.spare_events for name, store in self._stores().items() if name in names]
             is_enough = await RoomMaker(stores, lack_bytes, self._step_bytes, self._note).run()
-            await self._writer.reclaim_now(self._step_bytes)
+            await self._reclaim()
         self._refusing_since_s = inf
         self._in_vain.pop(names, None)
         if not is_enough:
-            rest_s = max(PAUSES_S[1], REST_FACTOR * (self._loop.time() - began_s))
+            rest_s = max(PAUSE_S, REST_FACTOR * (self._loop.time() - began_s))
             left = next((each for each in await self._disks() if each.stores == names), disk)
             self._in_vain[names] = left.room_bytes, self._loop.time() + rest_s
 
+    async def _reclaim(self) -> None:
+        self._flush()
+        await self._writer.reclaim_now(self._step_bytes)
+        await self._journal_retention.drop_now()
+
     async def _disks(self) -> list[_Disk]:
+        self._flush()
         return await self._writer.run(self._measure)
 
     def _measure(self) -> list[_Disk]:
@@ -183,6 +197,7 @@ class Room(Job):
         engine = self._engine
         by_device = defaultdict[int, list[str]](list)
         for name, store in engine.stores.items():
+            store.db.measure()  # A removal may have freed pages since the last commit.
             by_device[store.db.path.parent.stat().st_dev].append(name)
         disks = []
         for device, names in by_device.items():

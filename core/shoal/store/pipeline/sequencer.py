@@ -154,6 +154,7 @@ class Sequencer:
         self._queue = CommandQueue(
             consensus, clock, lanes, conditions, forwarding, self.decider, self._wake, self.loop
         )
+        self.allowance = self._queue.allowance
         self._linger = Linger(self.loop, lanes, self._wake) if lingers else None
         """Delays an entry briefly, so that the callers of the previous one can add their next commands to it.
 

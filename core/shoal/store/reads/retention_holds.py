@@ -13,11 +13,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from shoal.errors import DatabaseCorrupt
+from shoal.errors import DatabaseCorrupt, Timeout
 from shoal.model.delivery.losses import Loss
 from shoal.model.delivery.selectors import Selector, compile_selector, selects, selects_stream
 from shoal.model.machine.subscriptions import SubscriptionState
-from shoal.model.rows import POSITION, VERSION
+from shoal.model.rows import EPOCH_US, POSITION, VERSION
 from shoal.store.common.ports import Bounds, Queries
 from shoal.store.pipeline.context import StoreContext
 from shoal.types import MAX_VERSION, Event
@@ -113,19 +113,14 @@ class _Search(NamedTuple):
         try:
             while at < end:
                 stop = min(end, at + step)
-                may_match = (
-                    self.has_parked
-                    or step == 1
-                    or await last_selected(self.context, self.selector, self.stream_id, at, stop)
-                    > self.reached
-                )
+                last = await last_selected(self.context, self.selector, self.stream_id, at, stop)
+                may_match = self.has_parked or last > self.reached
                 if may_match and (version := await self._first_in_rows(at, stop)) is not None:
                     return version
                 at = stop
                 step = min(SCAN_LIMIT, 16 * step)
-        except (
-            DatabaseCorrupt
-        ):  # Nobody can tell whether unreadable events are needed, so only force removes them.
+        except (DatabaseCorrupt, Timeout):
+            # Unreadable events may be needed, so only force removes them.
             return at
         return None
 
@@ -170,7 +165,9 @@ async def _expired_end(context: StoreContext, state: SubscriptionState, stream_i
     # With only an age limit, `surplus` ends at the first version that was recorded at or after the cutoff.
     old = await context.read_applied(context.queries.surplus, stream_id, None, cutoff_us, None)
     first_ahead = await context.read_applied(context.queries.version_after, stream_id, passed)
-    return min(old.end, first_ahead or 0)
+    # `surplus` never includes the last event, which a delete takes too.
+    next_rows = await context.read_applied(context.queries.stream_rows, stream_id, old.end, old.end, PAGE)
+    return min(old.end + sum(row[EPOCH_US] < cutoff_us for row in next_rows), first_ahead or 0)
 
 
 def may_hold(context: StoreContext) -> Callable[[str], bool]:

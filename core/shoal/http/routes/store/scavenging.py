@@ -53,9 +53,7 @@ class SentRemoval(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     require_snapshot: bool = True
     force: Annotated[
         bool,
-        Meta(
-            description="Remove events even if subscriptions or snapshots still need them, or their roll-ups cannot be written."
-        ),
+        Meta(description="Remove events even if something holds them, or their roll-ups cannot be written."),
     ] = False
     limit: _Count | None = None
     dry_run: Annotated[bool, Meta(description="Remove nothing, and only report what would be removed.")] = (
