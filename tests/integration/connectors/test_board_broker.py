@@ -160,9 +160,34 @@ async def test_a_retention_policy_of_the_operator_is_not_overruled(broker, tmp_p
     async with running_node(tmp_path) as node:
         await node.call("PUT", "/v1/retention/own", {"pattern": pattern, "max_bytes": 10 * KEPT_BYTES})
         await boot(broker.paths, node, BARN)
-        assert [each["name"] for each in (await node.call("GET", "/v1/retention")).json["policies"]] == [
-            "own"
-        ]
+        listed = (await node.call("GET", "/v1/retention")).json
+        assert (listed["built_in"], listed["roll_ups"]) == (["mqtt-barn/*"], {"mqtt-barn/*": 3_600_000})
+        assert (await node.call("GET", "/v1/retention/own")).json["overruled_by"] == []
+
+
+async def test_a_removed_policy_does_not_come_back_with_the_input(broker, tmp_path):
+    async with running_node(tmp_path) as node:
+        await boot(broker.paths, node, BARN)
+        assert (await node.call("DELETE", "/v1/retention/mqtt-barn%2F*")).status == 204
+        await boot(broker.paths, node, replace(BARN, mqtt_password=None))
+        await boot(broker.paths, node, BARN)
+        assert (await node.call("GET", "/v1/retention")).json["policies"] == []
+
+
+@pytest.mark.parametrize("has_policy", [True, False])
+async def test_the_policy_of_an_earlier_release_is_converted_unless_it_was_removed(
+    broker, tmp_path, has_policy
+):
+    async with running_node(tmp_path) as node:
+        await node.call(
+            "PUT", "/v1/inputs/mqtt-barn", {"url": f"mqtt://localhost:{broker.port}", "topics": ["#"]}
+        )
+        if has_policy:
+            await node.call(
+                "PUT", "/v1/retention/mqtt-barn%2F*", {"pattern": "mqtt-barn/*", "max_bytes": KEPT_BYTES}
+            )
+        await boot(broker.paths, node, BARN)
+        assert (await node.call("GET", "/v1/retention")).json["built_in"] == ["mqtt-barn/*"] * has_policy
 
 
 def test_only_a_damaged_database_is_moved_away_and_that_is_reported(broker):

@@ -12,7 +12,14 @@ import shoal
 from shoal.errors import Forbidden
 from shoal.store.api import Store
 from shoal.types import NewEvent
-from shoal_device.retention import KEPT_BYTES, LARGE_EVENT_BYTES, POLLS_AFTER_REFUSAL, DefaultRetention
+from shoal_device.retention import (
+    KEPT_BYTES,
+    LARGE_EVENT_BYTES,
+    MARK,
+    POLLS_AFTER_REFUSAL,
+    RETENTION_SET,
+    DefaultRetention,
+)
 
 STREAMS = ("board-n1", "board-n1-minutes")
 
@@ -51,12 +58,19 @@ async def test_a_changed_or_removed_policy_is_not_restored_even_after_a_scavenge
     assert await policies(store) == {STREAMS[0]: 5}
 
 
-async def test_no_default_is_set_if_another_policy_matches(store: Store) -> None:
+async def test_the_defaults_are_built_in_whatever_policies_the_owner_has(store: Store) -> None:
     await store.retention.set("board-*", max_age_ms=1_000_000)
     await start_agent(store)
-    await store.retention.remove("board-*")
+    found = {each.name: (each.built_in, each.roll_up_ms) for each in await store.retention.list()}
+    assert found == {"board-*": (False, None)} | dict.fromkeys(STREAMS, (True, 3_600_000))
+
+
+async def test_the_policy_of_an_earlier_agent_is_converted_and_a_removed_one_stays_away(store: Store) -> None:
+    await store.streams.append(STREAMS[0], -2, [NewEvent(RETENTION_SET, {MARK: KEPT_BYTES})])
+    await store.retention.set(STREAMS[0], max_bytes=KEPT_BYTES)
     await start_agent(store)
-    assert await policies(store) == {}
+    (policy,) = await store.retention.list()
+    assert (policy.name, policy.built_in, policy.roll_up_ms) == (STREAMS[0], True, 3_600_000)
 
 
 async def test_no_default_is_set_if_it_would_remove_existing_events(store: Store) -> None:
@@ -72,7 +86,7 @@ async def test_a_refusal_is_logged_once_and_retried_later(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Refusing:
-        async def list(self) -> Any:
+        async def provide(self, *_: Any, **__: Any) -> None:
             raise Forbidden("this needs the role admin, the token has append")
 
     reports: list[str] = []

@@ -143,8 +143,17 @@ class EventTime:
         self._known = ClockHistory()
         self.trusted = False
         """Whether the last reading of the clock was trusted."""
+        self.skipped_us = 0
+        """How far the last stamp was ahead of the time that the events and unsynchronised stamps before it imply."""
+        self._unsynchronised: tuple[int, int] | None = None
+        """The last stamp and its monotonic time in milliseconds, unless it came from a synchronised clock."""
         self.disagreement: Disagreement | None = None
         """The clock problem, if any, that was found when this node proposed its latest entry."""
+
+    @property
+    def is_synchronised(self) -> bool:
+        """Whether the last stamp came from a synchronised clock."""
+        return self._unsynchronised is None
 
     def stamp(self, reading: WallReading, monotonic_ms: int, last_us: int) -> Times:
         """Return the timestamps for events that are appended now.
@@ -153,6 +162,13 @@ class EventTime:
         time. The state machine keeps the stored timestamps (`epoch_us`) from decreasing.
         """
         time_us, self._known, self.trusted = evaluate_reading(self._known, reading, monotonic_ms, last_us)
+        # This process has seen the time pass since its last stamp, unless another leader has stamped in between.
+        previous_us, previous_ms = self._unsynchronised or (0, 0)
+        known_us = (
+            previous_us + (monotonic_ms - previous_ms) * 1000 if previous_us == last_us > 0 else last_us
+        )
+        self.skipped_us = max(0, time_us - known_us)
+        self._unsynchronised = None if reading.quality == "ntp" and self.trusted else (time_us, monotonic_ms)
         # This is what the clock would show if it had not jumped since the reading that set `anchor`.
         expected_us = monotonic_ms * 1000 + (self._known.anchor or 0)
         jumped = self._known.anchor is not None and time_us - expected_us > JUMP_US

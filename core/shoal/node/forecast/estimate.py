@@ -19,7 +19,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from shoal.model.machine.retention_policies import governs
+from shoal.model.machine.retention_policies import gives_way, governs
 from shoal.node.forecast.history import DAY_MS, growth_per_day
 from shoal.storage.queries.growth import LargeStream, SampledEvent
 from shoal.store.streams.surplus import MIN_EVENTS, MIN_FRACTION
@@ -194,7 +194,8 @@ def days_of_growth(stream: Growing, rules: Rules, proposed: Sequence[RetentionPo
     def soonest(policies: Sequence[RetentionPolicy]) -> float:
         return min((days_to_limit(stream, each, rules.age_wait_days) for each in policies), default=math.inf)
 
-    days = soonest(rules.policies.get(stream.store, ()))
+    stored = rules.policies.get(stream.store, ())
+    days = soonest([each for each in stored if not gives_way(each, [*stored, *proposed], stream.stream_id)])
     if days < -OVERDUE_DAYS and not rules.are_new:
         return math.inf  # whatever holds the events back would hold another policy back too
     return max(0.0, min(days, soonest(proposed)))

@@ -46,6 +46,7 @@ from shoal.model.machine.sizes import EVENT_ROW_BYTES, row_bytes
 from shoal.model.machine.stored_ids import decode_tags
 from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionDeleted, SubscriptionState
 from shoal.model.rows import CLOCK_US, EPOCH_US, OCCURRED_US, POSITION, STREAM_ID, TAGS, VERSION, Row
+from shoal.model.time.clock_periods import DOCUMENT_ID, NO_PERIODS, Periods, decode_periods
 from shoal.model.time.corrections import decode_corrections, encode_corrections
 from shoal.storage.engine.reclaim import Reclaimer
 from shoal.storage.queries import queries
@@ -128,6 +129,8 @@ class StoreDb:
         try:
             self.reclaimer = Reclaimer(self.db.connection, self._remove)
             self.lacks_blocks = lacks_blocks(self.db.connection, self.state.position)
+            self.clock_periods = self._read_clock_periods()
+            """The periods without a synchronised clock when the file was opened, or None if they are damaged."""
             """Whether older events are still missing from the time index (shoal.storage.tables.time_index)."""
             self.deleted_roll_ups = roll_ups_db.DeletedRollUps(self.db.connection)
             self._subscriptions = SubscriptionsDb(self.db)
@@ -148,6 +151,14 @@ class StoreDb:
             _decode_intervals(meta["roll_up_ms"]) if "roll_up_ms" in meta else {},
             int(meta.get("roll_up_removals", 0)),
         )
+
+    def _read_clock_periods(self) -> Periods | None:
+        try:
+            sql = "SELECT data FROM snapshot WHERE stream = ?"
+            data = self.db.connection.execute(sql, (DOCUMENT_ID,)).get
+            return NO_PERIODS if data is None else decode_periods(data)
+        except (apsw.CorruptError, ValueError, TypeError):  # the checks of the file report the damage
+            return None
 
     @property
     def last_event_us(self) -> int:

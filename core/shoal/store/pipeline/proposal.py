@@ -6,7 +6,7 @@ Each entry holds commands and a timestamp. Some entries also hold a digest of th
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -26,6 +26,7 @@ from shoal.model.machine.commands import (
     StateDigest,
     encode,
 )
+from shoal.model.time.clock_periods import DOCUMENT_ID, encode_periods
 from shoal.model.time.event_time import Disagreement, EventTime, Times, disagreement
 from shoal.store.common.ports import Proposed, ReadSet
 from shoal.store.pipeline.condition_search import proposed_command
@@ -75,9 +76,12 @@ def needs_space(command: Command) -> bool:
 
 
 def make_proposal(
-    batch: Sequence[Pending], decider: Decider, clock: Clock, event_time: EventTime
+    batch: Sequence[Pending], decider: Decider, clock: Clock, event_time: EventTime, *, is_damaged: bool
 ) -> Proposal:
-    """Build the proposal for the log entry that follows the last applied entry."""
+    """Build the proposal for the log entry that follows the last applied entry.
+
+    After the commands of `batch`, it may have some of the leader's own, for which nobody waits.
+    """
     times = _times(decider, clock, event_time)
     # The origins let a follower recognise the commands that it forwarded, so that it can respond to their callers.
     origins = [
@@ -95,7 +99,31 @@ def make_proposal(
     commands = [
         pending.command if pending.checked is None else proposed_command(pending) for pending in batch
     ]
+    # On a damaged node, a write to another table could make the appends fail.
+    if not is_damaged:
+        commands += [*_clock_periods(commands, decider, event_time, times.time_us)]
     return Proposal(times.order_us, times.time_us, commands, origins, digest)
+
+
+def _clock_periods(
+    commands: Sequence[Command], decider: Decider, event_time: EventTime, now_us: int
+) -> Iterator[SaveSnapshot]:
+    """Yield a command for each store whose periods without a synchronised clock change with this entry."""
+    for store, memory in decider.stores.items():
+        if (known := memory.clock_periods) is None:
+            continue
+        if event_time.is_synchronised:
+            periods = known.ended(memory.state.position, now_us, event_time.skipped_us)
+        elif known.open is None and any(_appends_to(each, store) for each in commands):
+            periods = known.opened(memory.state.position, now_us)
+        else:
+            periods = known.continued(event_time.skipped_us)
+        if periods is not known:
+            yield SaveSnapshot(store, DOCUMENT_ID, 0, encode_periods(periods))
+
+
+def _appends_to(command: Command, store: str) -> bool:
+    return command.store == store and isinstance(command, Append) and bool(command.writes)
 
 
 def _times(decider: Decider, clock: Clock, event_time: EventTime) -> Times:

@@ -318,19 +318,21 @@ class Sequencer:
             self.decider.flush()
 
     def _propose(self, batch: list[Pending], *, use_reserve: bool) -> None:
-        proposal = make_proposal(batch, self.decider, self._clock, self._event_time)
+        is_damaged = self._is_damaged()
+        proposal = make_proposal(batch, self.decider, self._clock, self._event_time, is_damaged=is_damaged)
         try:
             payload = encode(proposal)
             # A damaged node also reads the streams' heads that it has in memory, to learn whether their rows in SQLite
             # can still be written to.
-            needs = self.decider.needs(proposal.commands, all_heads=self._is_damaged())
+            needs = self.decider.needs(proposal.commands, all_heads=is_damaged)
         except Exception:  # noqa: BLE001 - a defect; `storable` finds the command that caused it
             self._propose_storable(batch, use_reserve=use_reserve)
             return
         # A forwarded command needs no result here. The follower that sent it computes the result when it applies the
         # entry.
         futures = [p.future if p.origin is None else None for p in batch]
-        entry = Decidable(proposal, len(payload), futures, [p.checked for p in batch])
+        added = [None] * (len(proposal.commands) - len(batch))
+        entry = Decidable(proposal, len(payload), [*futures, *added], [*(p.checked for p in batch), *added])
         in_flight = self._in_flight = InFlight(entry, batch, own=True, fetched=None if needs else {})
         in_flight.began_ms = self._clock.monotonic_ms()
         propose = partial(
