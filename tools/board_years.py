@@ -143,7 +143,7 @@ async def _simulate(plan: Plan, data_dir: Path, clock: FakeClock, on_month: Call
         lasting = asyncio.all_tasks()
         for day in range(plan.days):
             if day % plan.month_days == 0:
-                written_a_day = await _one_by_one(store, readings, summaries, plan.interval_s) * 24
+                written_a_day = await _one_by_one(store, readings, summaries, plan.interval_s, lasting) * 24
             left = (23 if day % plan.month_days == 0 else 24) * HOUR_S // plan.interval_s
             while left:
                 count = min(left, HOUR_S // plan.interval_s, AT_ONCE)
@@ -157,18 +157,23 @@ async def _simulate(plan: Plan, data_dir: Path, clock: FakeClock, on_month: Call
 
 
 async def wait_for_background_tasks(lasting: set[asyncio.Task[Any]]) -> None:
-    """Wait for the store's background tasks to finish before the simulated clock advances."""
+    """Wait for the store's background tasks to finish before the next jump of the clock makes them time out."""
+    for _ in range(2):  # Due timers run after the tasks that were already waiting.
+        await asyncio.sleep(0)
     while working := asyncio.all_tasks() - lasting:
         await asyncio.wait(working)
 
 
-async def _one_by_one(store: Store, readings: Readings, summaries: Summaries, interval_s: int) -> int:
+async def _one_by_one(
+    store: Store, readings: Readings, summaries: Summaries, interval_s: int, lasting: set[asyncio.Task[Any]]
+) -> int:
     """Store an hour of readings and summaries as a board does. Returns the bytes that reached the disk."""
     before = bytes_written() or 0
     for passed_s in range(interval_s, HOUR_S + 1, interval_s):
         await store.streams.append(STREAM, ANY_VERSION, readings.take(1))
         if passed_s % POLL_S < interval_s:
             await summaries.poll()
+        await wait_for_background_tasks(lasting)
     return (bytes_written() or 0) - before
 
 
@@ -184,6 +189,9 @@ async def _month(store: Store, readings: Readings, day: int, data_dir: Path, wri
     until = await store.aggregate(STREAM, at=thin.state["through_version"])
     for name in ("measurements", *COUNTERS):
         assert thin.state[name] == until.state[name], name
+    # The built-in policy keeps roll-ups, so a chart still counts every reading.
+    charted = await store.series(STREAM, "cpu_percent", every="1mo")
+    assert sum(point.count for point in charted.points) == readings.count
     kept = [(await store.streams.read(each, 0, 1))[0].version for each in (STREAM, minutes_stream(STREAM))]
     return Month(
         day,

@@ -106,8 +106,6 @@ async def _simulate(
 async def _advance(clock: FakeClock, by_ms: int, lasting: set[asyncio.Task[Any]]) -> None:
     """Advance the clock, and finish the work that falls due. The next jump would make its reads time out."""
     clock.advance(by_ms)
-    for _ in range(2):  # Due timers run after the tasks that were already waiting.
-        await asyncio.sleep(0)
     await wait_for_background_tasks(lasting)
 
 

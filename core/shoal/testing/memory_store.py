@@ -63,7 +63,8 @@ class MemoryStore(LocalStore):
 class _GivenTime(EventTime):
     """Stamps events with the time that the test has chosen, even if a board would not believe that time."""
 
-    def stamp(self, reading: WallReading, monotonic_ms: int, last_us: int) -> Times:  # noqa: ARG002
+    def stamp(self, reading: WallReading, monotonic_ms: int, last_us: int) -> Times:
+        self._note(reading.epoch_us, monotonic_ms, last_us, is_synchronised=reading.quality == "ntp")
         return Times(reading.epoch_us, reading.epoch_us)
 
 

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import re
 import shutil
 import threading
 from collections.abc import Iterator
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
 from blockbuster import BlockBuster
 
+import shoal
 from shoal.errors import DiskFull, InvalidRequest, Unavailable
 from shoal.node import archives
 from shoal.node.node import Dependencies
@@ -24,6 +27,7 @@ from shoal.types import ANY_VERSION, NewEvent
 from tests.support.archives import archived, disk, first_version, with_archives
 from tests.support.disk.power_cut import PowerCutDisk
 from tests.support.disk.power_cut_images import images
+from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.nodes import events, inline, opened
 
 MOVE: dict[str, Any] = {"keep_versions": 1, "require_snapshot": False, "archive": "usb"}
@@ -85,7 +89,7 @@ async def test_nothing_is_removed_until_the_disk_works_again(tmp_path: Path, fau
         await store.streams.append("t", ANY_VERSION, events(20))
         stored = await store.streams.read("s")
         await store.retention.set("s", max_bytes=1, archive="usb")
-        await store.retention.set("*", max_count=2)
+        await store.retention.set("*", max_count=2, force=True)
         usb.fault = fault
         if fault in {"missing", "empty"}:
             shutil.rmtree(usb.path)
@@ -212,3 +216,23 @@ async def test_a_power_cut_never_loses_a_range(tmp_path: Path, monkeypatch: pyte
                 await node.store("main").streams.scavenge("s", **MOVE)
             assert archived(usb) == stored[:12], image.describe()
     assert firsts == {0, 4, 8, 12}
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+async def test_a_policy_keeps_its_archive_until_that_is_ended(tmp_path: Path, *, is_remote: bool) -> None:
+    usb = await asyncio.to_thread(disk, tmp_path / "usb")
+    async with AsyncExitStack() as stack:
+        if is_remote:
+            node = await stack.enter_async_context(running_node(tmp_path, {"archives": {"usb": str(usb)}}))
+            retention = (await stack.enter_async_context(shoal.connect(node.url))).retention
+        else:
+            node = await stack.enter_async_context(opened(with_archives(tmp_path / "data", usb=usb)))
+            retention = node.store("main").retention
+        await retention.set("s", max_count=50, archive="usb", roll_up_ms=60_000)
+        assert (await retention.set("s", max_count=20)).archive == "usb"
+        assert [(each.archive, each.roll_up_ms) for each in await retention.list()] == [("usb", 60_000)]
+        assert (
+            "ends the policy's archive 'usb'"
+            in (await retention.set("s", max_count=20, archive=False)).remarks[0]
+        )
+        assert [(each.archive, each.roll_up_ms) for each in await retention.list()] == [(None, 60_000)]

@@ -73,7 +73,7 @@ async def test_held_retention_comes_and_goes_by_itself_with_the_whole_name(tmp_p
     async with running_node(tmp_path) as node, connect(node.url) as store:
         await store.subscriptions.create("stream", "1. OG Bad", "mail")
         await store.retention.set("*", max_count=1)
-        await store.retention.set("1*", max_count=2)
+        await store.retention.set("1*", max_count=2, force=True)
         await store.streams.append("1. OG Bad", ANY_VERSION, [NewEvent("t", each) for each in range(5)])
         (held,) = await findings(node, "retention-held")
         assert held["what"].startswith("old events of '1. OG Bad' stay")

@@ -72,7 +72,7 @@ async def test_another_policy_with_any_limit_rolls_up_what_it_removes(limit):
     store = MemoryStore("main", clock := FakeClock())
     await store.streams.append("s", ANY_VERSION, [NewEvent("e", {"x": n}) for n in range(100)])
     await store.retention.set("s", max_count=MANY, roll_up_ms=HOUR_MS)
-    await store.retention.set("*", **limit)
+    await store.retention.set("*", **limit, force=True)
     clock.advance(60_000)
     assert (first := await first_version(store)) > 80
     assert await rolled(store) == first_values(first)

@@ -159,3 +159,13 @@ async def test_corrected_times_are_not_shifted_again(tmp_path: Path) -> None:
         await record(store, clock, 1)
         await store.corrections.add(Correction("drawer", 1, 5, 50 * DAY_MS * 1_000))
         assert await expired(store, 49, 52.5) == [0, 3]
+
+
+@pytest.mark.parametrize("shown_us", [0, day(900), day(40_000)])
+async def test_a_first_start_with_any_wrong_time_loses_nothing(tmp_path: Path, shown_us) -> None:
+    clock = FakeClock(shown_us, "unknown")
+    async with board(tmp_path, clock) as node:
+        store = node.store("main")
+        await record(store, clock, 3)
+        clock.set_wall(day(400), "ntp")
+        assert await expired(store, 396, 2_000) == [0, 2]

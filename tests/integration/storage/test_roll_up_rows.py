@@ -257,7 +257,7 @@ async def test_rows_have_no_size_in_their_stream_and_stay_when_times_are_correct
         await submit(store, CorrectTimes("main", Correction("late", 1, 2, HOUR_US)))
         assert await stored(store) == {"a": rows}
         await store.streams.append("a", ANY_VERSION, events(5))
-        assert (await store.retention.set("a", max_bytes=10_000)).events == 0
+        assert (await store.retention.set("a", max_bytes=10_000, force=True)).events == 0
 
 
 @pytest.mark.parametrize("state", [{"roll_up_ms": {"a": 1}}, {"roll_up_removals": 1}])

@@ -162,17 +162,19 @@ class EventTime:
         time. The state machine keeps the stored timestamps (`epoch_us`) from decreasing.
         """
         time_us, self._known, self.trusted = evaluate_reading(self._known, reading, monotonic_ms, last_us)
-        # This process has seen the time pass since its last stamp, unless another leader has stamped in between.
-        previous_us, previous_ms = self._unsynchronised or (0, 0)
-        known_us = (
-            previous_us + (monotonic_ms - previous_ms) * 1000 if previous_us == last_us > 0 else last_us
-        )
-        self.skipped_us = max(0, time_us - known_us)
-        self._unsynchronised = None if reading.quality == "ntp" and self.trusted else (time_us, monotonic_ms)
+        self._note(time_us, monotonic_ms, last_us, is_synchronised=self.trusted and reading.quality == "ntp")
         # This is what the clock would show if it had not jumped since the reading that set `anchor`.
         expected_us = monotonic_ms * 1000 + (self._known.anchor or 0)
         jumped = self._known.anchor is not None and time_us - expected_us > JUMP_US
         return Times(time_us, expected_us if jumped else time_us)
+
+    def _note(self, time_us: int, monotonic_ms: int, last_us: int, *, is_synchronised: bool) -> None:
+        # This process has seen the time pass since its last stamp, unless another leader has stamped in between.
+        known_us = last_us
+        if self._unsynchronised is not None and self._unsynchronised[0] == last_us:
+            known_us += (monotonic_ms - self._unsynchronised[1]) * 1000
+        self.skipped_us = max(0, time_us - known_us)
+        self._unsynchronised = None if is_synchronised else (time_us, monotonic_ms)
 
     def allow(self, reading: WallReading, monotonic_ms: int) -> None:
         """Trust a wall clock reading that an operator has confirmed, and use it as the baseline for later readings."""
