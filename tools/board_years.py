@@ -3,7 +3,7 @@
 `make years DAYS=730` prints the size of the files and the bytes written per day, month by month. Readings are stored in
 batches, because storing two years of them one by one would take days. The first hour of each month is stored one
 by one, as on a board. The bytes written in that hour (`/proc/self/io`), times 24, give the daily wear of the card.
-Two years at one reading a second take some hours. `INTERVAL=60` covers the same months with fewer readings.
+Two years at one reading a second take about half a day. `INTERVAL=60` covers the same months with fewer readings.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
+from unittest.mock import patch
 
 import msgspec
 
@@ -25,6 +26,7 @@ from shoal.aggregator import finalize
 from shoal.base.ids import EventIds, unpack
 from shoal.node.node import Dependencies
 from shoal.observe.metrics import bytes_written
+from shoal.store import retention
 from shoal.store.api import Store
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent
@@ -132,7 +134,9 @@ def _reading(number: int) -> Reading:
 def live(plan: Plan, data_dir: Path, on_month: Callable[[Month], None]) -> None:
     """Simulate `plan`, and call `on_month` after each month. Raises AssertionError if a total is wrong."""
     clock = FakeClock()
-    with asyncio.Runner(loop_factory=lambda: FakeTimeLoop(clock)) as runner:
+    # The hourly trials of roll-ups write nothing, and would take most of the time.
+    monthly_trials = patch.object(retention, "TRIALS_S", plan.month_days * 24 * HOUR_S)
+    with monthly_trials, asyncio.Runner(loop_factory=lambda: FakeTimeLoop(clock)) as runner:
         runner.run(_simulate(plan, data_dir, clock, on_month))
 
 

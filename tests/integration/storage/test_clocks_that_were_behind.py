@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal.model.time import clock_periods
+from shoal.model.machine import clock_periods
 from shoal.model.time.corrections import Correction
 from shoal.node.node import Dependencies
 from shoal.store.api import Store

@@ -26,6 +26,7 @@ from typing import Any, LiteralString
 import apsw
 import msgspec
 
+from shoal.model.machine.clock_periods import DOCUMENT_ID, NO_PERIODS, Periods, decode_periods
 from shoal.model.machine.head import Head
 from shoal.model.machine.machine import (
     Change,
@@ -46,7 +47,6 @@ from shoal.model.machine.sizes import EVENT_ROW_BYTES, row_bytes
 from shoal.model.machine.stored_ids import decode_tags
 from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionDeleted, SubscriptionState
 from shoal.model.rows import CLOCK_US, EPOCH_US, OCCURRED_US, POSITION, STREAM_ID, TAGS, VERSION, Row
-from shoal.model.time.clock_periods import DOCUMENT_ID, NO_PERIODS, Periods, decode_periods
 from shoal.model.time.corrections import decode_corrections, encode_corrections
 from shoal.storage.engine.reclaim import Reclaimer
 from shoal.storage.queries import queries

@@ -14,6 +14,7 @@ import msgspec
 from shoal.base.clock import Clock
 from shoal.errors import InternalError
 from shoal.model.encoding.names import PRIVATE_PREFIX, SYSTEM_PREFIX
+from shoal.model.machine.clock_periods import DOCUMENT_ID, encode_periods
 from shoal.model.machine.commands import (
     Append,
     AppendAndSave,
@@ -26,7 +27,6 @@ from shoal.model.machine.commands import (
     StateDigest,
     encode,
 )
-from shoal.model.time.clock_periods import DOCUMENT_ID, encode_periods
 from shoal.model.time.event_time import Disagreement, EventTime, Times, disagreement
 from shoal.store.common.ports import Proposed, ReadSet
 from shoal.store.pipeline.condition_search import proposed_command

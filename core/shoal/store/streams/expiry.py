@@ -7,10 +7,10 @@ from contextlib import aclosing
 from typing import Final
 
 from shoal.model.lost import is_lost
+from shoal.model.machine.clock_periods import DOCUMENT_ID, NO_PERIODS, Periods
 from shoal.model.machine.commands import DeleteSnapshots
 from shoal.model.machine.head import Head
 from shoal.model.rows import CLOCK_US, POSITION, VERSION, Row
-from shoal.model.time.clock_periods import DOCUMENT_ID, NO_PERIODS, Periods
 from shoal.model.time.event_time import capped_us
 from shoal.model.time.steady_time import ClockState
 from shoal.model.time.timestamps import Span, happened
@@ -98,7 +98,8 @@ async def _candidates(
         # `stop` is the first version after the range.
         stop = head.version + 1
         if end < searches[-1][0]:
-            stop = min(stop, await context.read_applied(queries.version_after, stream_id, end) or start)
+            after = await context.read_applied(queries.version_after, stream_id, end)
+            stop = start if after is None else min(stop, after)
         at = start if start < stop else None
         while at is not None:
             bounds = Bounds(0, end, "forward", count, context.limits.page_bytes)

@@ -102,7 +102,9 @@ async def put(call: Call, query: NoQuery) -> web.StreamResponse:
     The response says what the policy will remove, and lists other policies that would have kept some of those events.
     """
     sent = await call.decoded(SentPolicy)
-    fields = msgspec.structs.asdict(sent) | {"archive": False if sent.archive is None else sent.archive}
+    fields = msgspec.structs.asdict(sent)
+    if sent.archive is None:  # In Python, None would keep the archive.
+        fields["archive"] = False
     return call.respond(await call.store.retention.set(name=call.ids["name"], **fields))
 
 
