@@ -79,7 +79,7 @@ def confirm_application(directory: Path) -> list[str]:
     warnings = deep_sleep_warnings({path.name: path.read_bytes() for path in modules})
     if not can_ask():
         return warnings
-    warn_and_ask(warnings, "Use it anyway?")
+    warn_and_ask(warnings, "Use it anyway?", yes=False)
     return []
 
 

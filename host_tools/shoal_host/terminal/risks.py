@@ -1,4 +1,8 @@
-"""Warns before a step that may be a mistake, without stopping a script."""
+"""Asks before a step that may be a mistake.
+
+A question about a *danger*, which the command does not name, has the answer no if nobody can be asked (`warn_and_ask`).
+A question that only confirms the removal which the command names is left out then (`confirm_removal`).
+"""
 
 from __future__ import annotations
 
@@ -70,8 +74,15 @@ def showing(category: type[Warning]) -> Iterator[None]:
         yield
 
 
-def warn_and_ask(warnings: Sequence[str], question: str) -> None:
-    """Print the warnings. If there are any, ask `question` on a terminal, and raise Failure if the answer is no."""
+def warn_and_ask(warnings: Sequence[str], question: str, *, yes: bool) -> None:
+    """Print the warnings of dangers, if there are any, and ask `question`. Raises Failure unless the answer is yes.
+
+    The answer is yes with `yes`, and otherwise no if nobody can be asked.
+    """
+    if warnings and not yes and not can_ask():
+        # The error has the warnings, because it must be alone on stderr with --json.
+        dangers = "; ".join(each.removesuffix(".") for each in warnings)
+        raise Failure(f"{dangers}. Nothing was changed: to go on anyway, pass --yes")
     warn(warnings)
-    if warnings and can_ask() and not ask_yes_no(question):
+    if warnings and not yes and not ask_yes_no(question):
         raise Failure("nothing was changed")

@@ -151,7 +151,7 @@ def _ask_about_overlays(bundles: Sequence[BundleFile], boards: Callable[[], list
     This happens before the update begins, so that neither a question nor a refusal leaves a rollout open.
     """
     warnings = overlay_warnings(boards(), bundles) if bundles and can_ask() else []
-    warn_and_ask(warnings, "Update anyway?")
+    warn_and_ask(warnings, "Update anyway?", yes=False)
     return warnings
 
 

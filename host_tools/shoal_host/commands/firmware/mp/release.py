@@ -75,7 +75,7 @@ def release(
         names = [each.name for each in registered_devices(target) if each.target == release_target]
         if len(names) > 1:
             risk = f"without --target, this replaces the programs of {', '.join(names)}"
-            warn_and_ask([risk], "Release it to all of them?")
+            warn_and_ask([risk], "Release it to all of them?", yes=False)
     with warning_of(warnings, as_json=as_json), steps(quiet=as_json) as step:
         step("compiling")
         files = application_files(app_dir, compiled=not source)
