@@ -42,6 +42,8 @@ BENCH := $(VENV)/.stamp-bench
 COMPARED := build/compared/fb153c8
 JETSTREAM := $(VENV)/.stamp-jetstream
 PAGE := $(VENV)/.stamp-page
+# An option and its value, unless ARGS has that option, because `shoal` refuses a repeated one.
+unless_in_args = $(if $(filter $1 $1=%,$(ARGS)),,$1 $2)
 ON_JETSTREAM = $(filter --jetstream,$(ARGS))
 INSTALL = $(BIN)/python -m pip install --quiet --editable
 # The optional parts that the tests run and mypy reads. Parquet is left to the slow tests, because it takes 190 MB.
@@ -74,7 +76,7 @@ IMAGE_PYTHON_TESTS := $(QUICK_TESTS)
 
 .PHONY: run
 run: native $(if $(ON_JETSTREAM),$(JETSTREAM))  ## Start a node, or a cluster of NODES=3, and an agent that appends this machine's readings. ARGS, such as --jetstream, goes to `shoal up`.
-	@exec $(BIN)/shoal up --from-make --agent --nodes $(NODES) --data-dir ./shoal-data$(patsubst %,-%,$(filter-out 1,$(NODES)))$(if $(ON_JETSTREAM),-jetstream) $(ARGS)
+	@exec $(BIN)/shoal up --from-make --agent $(call unless_in_args,--nodes,$(NODES)) $(call unless_in_args,--data-dir,./shoal-data$(patsubst %,-%,$(filter-out 1,$(NODES)))$(if $(ON_JETSTREAM),-jetstream)) $(ARGS)
 
 .PHONY: demo
 demo: $(RUN)  ## Serve a simulated home with a week of history, live readings and an alarm, and a shop. It keeps no data.
@@ -90,7 +92,7 @@ image: $(RUN)  ## Build the image of an SD card, such as BOARD=rpi4. It says whi
 
 .PHONY: qemu
 qemu: image  ## Boot that image in an emulator, or a cluster of NODES=3. ARGS goes to `shoal qemu run`.
-	@exec $(BIN)/shoal qemu run --board $(BOARD) --nodes $(NODES) $(ARGS)
+	@exec $(BIN)/shoal qemu run $(call unless_in_args,--board,$(BOARD)) $(call unless_in_args,--nodes,$(NODES)) $(ARGS)
 
 .PHONY: bench
 bench: $(BENCH) native  ## Measure, and compare with fdatasync, raw SQLite and others. ARGS=--json for JSON.

@@ -154,9 +154,9 @@ class Gateway:
         """Return the ids of all streams, using `streams.list_streams`."""
         return await self.store(store_id).streams.list_streams()
 
-    async def delete_stream(self, store_id: str, stream_id: str) -> None:
+    async def delete_stream(self, store_id: str, stream_id: str, *, force: bool = False) -> None:
         """Soft-delete a stream with `streams.delete`. The stream can be appended to again."""
-        await self.store(store_id).streams.delete(stream_id)
+        await self.store(store_id).streams.delete(stream_id, force=force)
 
     async def read_by_event_types(
         self,

@@ -11,10 +11,12 @@ from typing import Any, Final
 import click
 
 from shoal import __version__
+from shoal.base.one_cluster import one_cluster
 from shoal.base.portable.streams import is_broken_pipe
 from shoal.errors import ShoalError
 from shoal.system.durable import allowing_shares
 from shoal_host.arguments.json_flag import expect_json, wants_json
+from shoal_host.arguments.repeats import refuse_repeats
 from shoal_host.terminal.exits import (
     CODES_HELP,
     INTERRUPTED,
@@ -170,6 +172,8 @@ class Shoal(click.Group):
             name, command, rest = super().resolve_command(ctx, args)
         except click.NoSuchCommand as error:  # Click suggests only commands that are imported already
             raise click.NoSuchCommand(error.command_name, possibilities=COMMANDS, ctx=ctx) from None
+        if command is not None and not ctx.resilient_parsing:
+            refuse_repeats(command, name, rest, ctx)
         if name in _WRITE_USERS_FILES:
             ctx.with_resource(allowing_shares())
         return name, command, rest
@@ -186,7 +190,7 @@ class Shoal(click.Group):
             return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
-        with _handling_errors(ctx):
+        with _handling_errors(ctx), one_cluster():
             result = super().invoke(ctx)
             sys.stdout.flush()
             return result

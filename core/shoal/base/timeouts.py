@@ -23,6 +23,8 @@ LONG: Final = Limits(10_000, 15_000)
 
 STORE_MS: Final = 5_000
 """The default of a node's own `timeout_ms`, for which a request may wait for the store."""
+DELETE_WAIT_MS: Final = STORE_MS // 2
+"""How long a delete waits for subscriptions and outputs, unless half of a time limit is less."""
 RETRY_MS: Final = 5_000
 """For how long a call that is refused is repeated. This outlasts an election."""
 RESPONSE_MS: Final = LONG.connect_ms + 20_000

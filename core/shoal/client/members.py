@@ -10,6 +10,9 @@ An address may lead to a node of another cluster. So each address is asked for `
 When an identity does not fit, `_choose` first asks the other addresses, and chooses again among those that may have the
 client's store. It prefers the *known* cluster, in which the client has last used that store, and then the cluster at
 most addresses. If every address that responds has another store, the call raises OtherHistory.
+
+A person who gives a command two sites means both. So within `one_cluster`, `compare` asks all addresses before the
+first call, and refuses a change instead of choosing one of them.
 """
 
 # For example, a client has the addresses of three boards, and one board gets a new card and starts a cluster of its
@@ -21,15 +24,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from copy import copy
-from typing import cast
+from typing import Any, cast
 from urllib.parse import urlsplit
 
+from shoal.base import timeouts
 from shoal.base.address import is_loopback
 from shoal.base.futures import cancel_and_wait
+from shoal.base.one_cluster import SILENT_URLS
 from shoal.client import wire
 from shoal.client.node_selection import Endpoint, Identity, Member, NodePool, NodeView, choose_cluster
 from shoal.client.own_store import OwnStore
 from shoal.errors import (
+    ConfigError,
     NotFound,
     OtherHistory,
     OutdatedNode,
@@ -46,6 +52,8 @@ MIN_REFRESH_MS = 1_000
 """The minimum time between two requests for the member list, even when node failures trigger early requests."""
 SURVEY_S = 2.0
 """How long the choice of a cluster waits for silent addresses, if the others leave it open."""
+LATER_S = 0.5
+"""Within `one_cluster`, an address is silent if it takes twice as long as the quickest one, and this much more."""
 ASK_AGAIN_S = 0.2
 """The pause before the silent addresses are asked again, while all others have another store."""
 
@@ -92,6 +100,56 @@ class MemberDiscovery:
         """The cluster that is in use now, or None before the first choice."""
         self.known_id: str | None = None
         """The cluster that was first chosen, or the one to which the client has since followed its store."""
+        self._silent_urls = SILENT_URLS.get()
+        self._comparing: asyncio.Task[None] | None = None
+        self._clusters: dict[str, str] = {}
+        """The cluster of each address that `compare` has heard."""
+        self.must_compare = self._silent_urls is not None and len(nodes) > 1
+        """Whether a call must await `compare` first. That ends with the first change."""
+
+    async def compare(self, *, changes: bool) -> None:
+        """Choose among the addresses that respond promptly. For a change, raise ConfigError if the clusters differ."""
+        self._comparing = self._comparing or asyncio.create_task(self._survey(), name="members")
+        await self._wait([self._comparing], None)
+        self._comparing.result()
+        if not changes:
+            return
+        self._note_clusters()
+        if len(urls := {cluster_id: url for url, cluster_id in self._clusters.items()}) > 1:
+            raise ConfigError(
+                "--url",
+                f"{' and '.join(urls.values())} belong to different clusters, so nothing was changed. In --url and "
+                "SHOAL_URL, name only members of one cluster, and run the command once for each cluster",
+            )
+        self.must_compare = False
+
+    def _note_clusters(self) -> None:
+        for node in self._nodes:
+            if node.given and node.identity and node.identity.cluster_id:
+                self._clusters[node.url] = node.identity.cluster_id
+
+    async def _survey(self) -> None:
+        """Ask all addresses at once. Those that are much slower than the first are left for when the others fail."""
+        silent_urls = self._silent_urls if self._silent_urls is not None else set()
+        now_s = asyncio.get_running_loop().time
+        began_s = now_s()
+        asked = {node: self._ask(node) for node in self._nodes}
+        awaited = [task for node, task in asked.items() if node.url not in silent_urls]
+        # On a slow link, even the quickest address takes seconds.
+        until_s = began_s + timeouts.LONG.probe_ms / 1_000
+        while (waiting := [task for task in awaited if not task.done()]) and now_s() < until_s:
+            await self._wait(waiting, until_s - now_s())
+            if any(node.identity for node in asked):
+                until_s = min(until_s, 2 * now_s() - began_s + LATER_S)
+        self._note_clusters()
+        if not (identities := self._candidates({node: node.identity for node in asked})):
+            return
+        for node in (node for node, task in asked.items() if not task.done()):
+            silent_urls.add(node.url)
+            node.avoid_until_ms = self._now_ms() + REFRESH_MS
+        self._chosen = choose_cluster(identities, self.known_id)
+        if self._chosen.accepts:
+            self.known_id = self.known_id or self._chosen.cluster_id or None
 
     def objection(self, node: Endpoint) -> str:
         """Return why `node` must not be used, as far as that is known."""
@@ -227,7 +285,7 @@ class MemberDiscovery:
         # If another cluster is known, a majority is not enough, because a silent address may still have that one.
         return has_majority and not self.known_id
 
-    async def _wait(self, asked: Sequence[asyncio.Task[NodeView | ShoalError]], limit_s: float) -> None:
+    async def _wait(self, asked: Sequence[asyncio.Task[Any]], limit_s: float | None) -> None:
         await asyncio.wait(asked, timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
         if self._closed:
             raise ShuttingDown("this connection is closed; open a new one with shoal.connect")
@@ -277,8 +335,8 @@ class MemberDiscovery:
     async def close(self) -> None:
         """Cancel the member list request that is in flight, and stop refreshing."""
         self._closed = True
-        if self._refreshing is not None:
-            await cancel_and_wait(self._refreshing, *self._asking.values())
+        if tasks := [*filter(None, (self._refreshing, self._comparing))]:
+            await cancel_and_wait(*tasks, *self._asking.values())
 
     async def _refresh(self) -> None:
         """Ask the nodes in turn for the member list. Stop at NotFound, which means that there is no cluster."""

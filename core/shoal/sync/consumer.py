@@ -108,9 +108,11 @@ class Consumer(Iterator[Delivered]):
         if self._loop.is_usable and (event := self._consumer.next_buffered()) is not None:
             return event
         try:
-            return self._loop.call(self._next())
+            event = self._loop.call(self._next())
         except StopAsyncIteration:
             raise StopIteration from None
+        self._consumer.hand_to_caller()  # The handler is this thread, and not the task that has fetched the event.
+        return event
 
     async def _next(self) -> Delivered:
         return await anext(self._consumer)

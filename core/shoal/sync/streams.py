@@ -321,8 +321,12 @@ class Streams:
             self._streams.list_page(prefix, pattern, after, count, system=system, consistency=consistency)
         )
 
-    def delete(self, stream_id: str, *, hard: bool = False, expected_version: int = ANY_VERSION) -> None:
-        self._loop.call(self._streams.delete(stream_id, hard=hard, expected_version=expected_version))
+    def delete(
+        self, stream_id: str, *, hard: bool = False, expected_version: int = ANY_VERSION, force: bool = False
+    ) -> None:
+        self._loop.call(
+            self._streams.delete(stream_id, hard=hard, expected_version=expected_version, force=force)
+        )
 
     def scavenge(
         self,

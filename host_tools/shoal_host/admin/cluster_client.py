@@ -123,6 +123,8 @@ class ClusterClient:
 
     async def post(self, url: str, path: str, body: object, shape: type[T]) -> T:
         """Send a POST request to one node, and decode the response as `shape`. Raises ShoalError."""
+        if self._transport.members.must_compare:
+            await self._transport.members.compare(changes=True)
         outgoing = HttpRequest("POST", path, body=msgspec.json.encode(body))
         reply = await self._exchange.send(url, outgoing, timeouts.RESPONSE_MS, timeouts.LONG.connect_ms)
         return decode_response(reply.body, shape, url)

@@ -18,7 +18,7 @@ from shoal.system.durable import locked, write_durably
 from shoal.system.text_files import read_text
 from shoal_host.mp.deep_sleep import deep_sleep_warnings
 from shoal_host.terminal.exits import DAMAGED, USAGE, Failure
-from shoal_host.terminal.risks import can_ask, warn_and_ask
+from shoal_host.terminal.risks import warn_and_ask
 from shoal_mp import ota
 
 KEY_FILE: Final = "release.key"
@@ -69,15 +69,15 @@ def application_files(directory: Path, *, compiled: bool) -> dict[str, bytes]:
     return files
 
 
-def confirm_application(directory: Path) -> list[str]:
-    """Ask about an application that may lock its device out of updates. Raises Failure if the user declines.
+def confirm_application(directory: Path, *, yes: bool) -> list[str]:
+    """Ask about an application that may lock its device out of updates. Raises Failure unless the answer is yes.
 
-    If nobody can be asked, return the warnings to print.
+    With `yes`, return the warnings to print.
     """
     # The pattern matches both .py and .mpy files, but no hidden ones.
     modules = (path for path in sorted(directory.glob("[!.]*py")) if path.is_file())
     warnings = deep_sleep_warnings({path.name: path.read_bytes() for path in modules})
-    if not can_ask():
+    if yes:
         return warnings
     warn_and_ask(warnings, "Use it anyway?", yes=False)
     return []

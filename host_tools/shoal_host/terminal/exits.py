@@ -47,6 +47,7 @@ _EXIT_CODES: Final[tuple[tuple[type[errors.ShoalError], int], ...]] = (
     (errors.Ambiguous, CONFLICT),
     (errors.LeaseExpired, CONFLICT),
     (errors.EventParked, CONFLICT),
+    (errors.EventsNeeded, CONFLICT),
     (errors.OtherHistory, CONFLICT),
     (errors.StreamNotFound, NOT_FOUND),
     (errors.StreamTombstoned, NOT_FOUND),
@@ -65,6 +66,7 @@ _ADVICE: Final[tuple[tuple[type[errors.ShoalError], str], ...]] = (
     (errors.DiskFull, "free some space on the node's disk; reading still works"),
     (errors.Unauthorized, "give a token with --token-file or SHOAL_TOKEN"),
     (errors.Forbidden, "use a token that allows this, which an admin creates with `shoal tokens create`"),
+    (errors.EventsNeeded, "the option for that is --force"),
     (errors.StreamNotFound, "`shoal streams` lists the streams"),
     (
         errors.WrongExpectedVersion,

@@ -74,7 +74,9 @@ def showing(category: type[Warning]) -> Iterator[None]:
         yield
 
 
-def warn_and_ask(warnings: Sequence[str], question: str, *, yes: bool) -> None:
+def warn_and_ask(
+    warnings: Sequence[str], question: str, *, yes: bool, declined: str = "nothing was changed"
+) -> None:
     """Print the warnings of dangers, if there are any, and ask `question`. Raises Failure unless the answer is yes.
 
     The answer is yes with `yes`, and otherwise no if nobody can be asked.
@@ -82,7 +84,7 @@ def warn_and_ask(warnings: Sequence[str], question: str, *, yes: bool) -> None:
     if warnings and not yes and not can_ask():
         # The error has the warnings, because it must be alone on stderr with --json.
         dangers = "; ".join(each.removesuffix(".") for each in warnings)
-        raise Failure(f"{dangers}. Nothing was changed: to go on anyway, pass --yes")
+        raise Failure(f"{dangers}. So {declined}: to go on anyway, pass --yes")
     warn(warnings)
     if warnings and not yes and not ask_yes_no(question):
-        raise Failure("nothing was changed")
+        raise Failure(declined)

@@ -28,6 +28,7 @@ STATUS: Final[dict[str, int]] = {
     "already-exists": 409,
     "lease-expired": 409,
     "event-parked": 409,
+    "events-needed": 409,
     "other-history": 409,
     "other-revision": 409,
     "ambiguous": 409,

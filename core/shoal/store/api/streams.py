@@ -378,14 +378,19 @@ class Streams(Protocol):
         """Return one page of what `list_streams` returns, with each stream's version and the id to continue from."""
 
     async def delete(
-        self, stream_id: str, *, hard: bool = False, expected_version: int = ANY_VERSION
+        self, stream_id: str, *, hard: bool = False, expected_version: int = ANY_VERSION, force: bool = False
     ) -> None:
         """Delete a stream and its events. A stream that does not exist is no error.
 
         After a soft delete (the default), the stream can be appended to again, and its versions continue. The ids of
         its events are refused for 30 days. After a `hard` delete, the stream id can never be used again, even if
         the stream did not exist, and every node erases the stream's data, metadata and snapshots from its files in the
-        background. Raises WrongExpectedVersion.
+        background.
+
+        A soft delete waits up to 2.5 seconds for the subscriptions and outputs that still need the events, and then
+        raises EventsNeeded. A parked event causes that error at once. The call does not wait for projections, for
+        leased events, or for the subscription whose handler makes it. With `force` or `hard`, it never waits, and
+        subscriptions lose the events. Also raises WrongExpectedVersion.
         """
 
     async def scavenge(

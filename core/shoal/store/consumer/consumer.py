@@ -49,6 +49,7 @@ from shoal.errors import (
 )
 from shoal.store.api import MAX_WORK_MS, Consumer, Subscriptions
 from shoal.store.common.brief_calls import briefly
+from shoal.store.common.handlers import Handling, begin_handling
 from shoal.store.common.spans import Span, one_history
 from shoal.store.consumer.acks import WAITING_ACKS, Acks, LostLeases
 from shoal.store.consumer.worker_pool import Handler, Pool, nack_reason
@@ -129,6 +130,7 @@ class PullingConsumer(Consumer):
     - The `keep_alive` function runs in the background during the `async with` block.
     - After a lease is refused, as happens after a reset, the buffered events are checked with the store before any more
       are handed out. The same happens when the result of `resets` changes, which lets a store report a reset at once.
+    - `history` returns the store's history id, by which a delete recognises a handler of this subscription.
     - `transfer_ms` returns how long the latest batch was on its way. A slow link thus makes the batches smaller.
     - Entering twice, iterating outside of `async with`, or iterating in two tasks raises RuntimeError.
     """
@@ -141,6 +143,7 @@ class PullingConsumer(Consumer):
         consumer: str,
         *,
         store_id: str,
+        history: Callable[[], str] = str,
         now_ms: Callable[[], int],
         on_attempt: OnAttempt | None = None,
         keep_alive: KeepAlive | None = None,
@@ -154,6 +157,9 @@ class PullingConsumer(Consumer):
         # All calls share this span, through which `one_history` notices a restore of the store between them.
         self._span = Span()
         self._store_id = store_id
+        self._history = history
+        self._handling: Handling | None = None
+        """The work of the loop's body on the event that it has got last."""
         self._now_ms = now_ms
         self._options = SubscriptionOptions()
         self._sizer = BatchSizer(self._options)
@@ -210,6 +216,7 @@ class PullingConsumer(Consumer):
             return  # the parent process is still consuming
         self._require_home()
         self._state = "left"
+        self._end_handling()
         error = exc[1] if len(exc) > 1 else None
         try:
             with one_history(self._span):
@@ -280,6 +287,7 @@ class PullingConsumer(Consumer):
                 await self._send_acks()
                 raise StopAsyncIteration
             self._current = self._lost.hand_out(self._buffer.popleft())
+            self.hand_to_caller()
             return self._current
         finally:
             self._iterating = False
@@ -290,7 +298,21 @@ class PullingConsumer(Consumer):
         if not is_ready or self.is_overdue or self._acks.due(self._now_ms()):
             return None
         self._current = event = self._lost.hand_out(self._buffer.popleft())
+        self.hand_to_caller()
         return event
+
+    def begin_handling(self) -> Handling:
+        """Make the calling task or thread a handler of this subscription, until the result is marked as over."""
+        return begin_handling(self.name, self._history)
+
+    def hand_to_caller(self) -> None:
+        """Make the calling task or thread a handler of this subscription, until the next event is asked for."""
+        self._end_handling()
+        self._handling = self.begin_handling()
+
+    def _end_handling(self) -> None:
+        if self._handling is not None:
+            self._handling.is_over = True
 
     @property
     def is_between_events(self) -> bool:
@@ -308,6 +330,7 @@ class PullingConsumer(Consumer):
         if self._iterating:
             raise RuntimeError("another task is iterating over this consumer; subscribe once per task")
         self._iterating = True
+        self._end_handling()
 
     async def _fill(self, most: int = LARGEST_BATCH) -> None:
         """Wait until the buffer contains events whose leases this consumer still holds, or until `stop`."""

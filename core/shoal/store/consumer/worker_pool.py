@@ -36,6 +36,7 @@ from shoal.base.futures import cancel_and_wait
 from shoal.base.text import escape_controls
 from shoal.errors import ShoalError
 from shoal.model.machine.subscription_options import retries_without_end
+from shoal.store.common.handlers import Handling
 from shoal.types import Delivered, SubscriptionOptions
 
 REASON_BYTES = 1_000
@@ -61,6 +62,7 @@ class Settler(Protocol):
     def is_overdue(self) -> bool:
         """Whether the leases may have ended, through a reset or for lack of a timely ack or extension."""
 
+    def begin_handling(self) -> Handling: ...
     async def next_batch(self, most: int, busy_streams: Sequence[str] = ()) -> Sequence[Delivered]: ...
     # This returns False if the ack must not wait for a batch. The caller then sends it with `ack`.
     def queue_ack(self, event: Delivered) -> bool: ...
@@ -351,6 +353,7 @@ class Pool:
         """Call the handler, and return the exception with which the event has failed, or None."""
         failure: BaseException | None = None
         began_ns = time.perf_counter_ns()
+        work = self._settler.begin_handling()
         try:
             lane.handling = handling = self._handler(event)
             if is_awaited := self._awaits_handler and isawaitable(handling):
@@ -376,6 +379,8 @@ class Pool:
         else:
             if not is_awaited:
                 self._check_result(handling)
+        finally:
+            work.is_over = True
         if telemetry.enabled(telemetry.EMITTER_BROADCAST):
             duration_ns = time.perf_counter_ns() - began_ns
             telemetry.emit(telemetry.EMITTER_BROADCAST, {"duration": duration_ns}, self._identity)

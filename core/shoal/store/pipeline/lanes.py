@@ -35,6 +35,9 @@ ENTRY_BYTES = 256 * 1024
 """The size at which a log entry takes no more commands. A large entry costs memory and delays later entries."""
 QUEUED_BYTES = 64 * 1024 * 1024
 
+Guard = Callable[[Sequence[Command]], ShoalError | None]
+"""Gets the commands that precede a command in its log entry, and returns an error to refuse it."""
+
 
 class Checked(msgspec.Struct, frozen=True, gc=False):
     """The result of searching the database for events that match an append condition.
@@ -71,6 +74,7 @@ class Pending(msgspec.Struct, eq=False):
     - `second_attempt` is true if the command frees space and is being retried after DiskFull. Its `size` is then 0, so
       that the byte limits do not delay it.
     - `as_of` is the index of the log at which the sender looked at the subscriptions (see `redefinitions`).
+    - `guard` can refuse the command when it leaves the queue. It stays on this node.
     """
 
     command: Command
@@ -84,6 +88,7 @@ class Pending(msgspec.Struct, eq=False):
     second_attempt: bool = False
     is_total: bool = False
     as_of: int | None = None
+    guard: Guard | None = None
 
     def fail(self, error: ShoalError) -> None:
         """Give the caller an error, unless the caller has stopped waiting."""

@@ -47,7 +47,7 @@ from shoal.store.pipeline.command_queue import SWEEP_MS, CommandQueue, unknown_o
 from shoal.store.pipeline.condition_search import Conditions, look_up
 from shoal.store.pipeline.decider import Decidable, Decider, committed_entry, size_of
 from shoal.store.pipeline.forwarding import Forwarding, FromFollowers, Refused
-from shoal.store.pipeline.lanes import Lanes, Pending
+from shoal.store.pipeline.lanes import Guard, Lanes, Pending
 from shoal.store.pipeline.linger import Linger
 from shoal.store.pipeline.proposal import InFlight, make_proposal, needs_space, storable
 
@@ -193,6 +193,7 @@ class Sequencer:
         lane_limit: int = LANE_LIMIT,
         timeout_ms: int = STORE_MS,
         as_of: int | None = None,
+        guard: Guard | None = None,
     ) -> asyncio.Future[Any]:
         """Queue a command, and return a future for its result. Raises TooBusy, ShuttingDown, NotFound, DiskFull."""
         if self._closing:
@@ -206,7 +207,14 @@ class Sequencer:
         future: asyncio.Future[Any] = self.loop.create_future()
         deadline_ms = self._clock.monotonic_ms() + timeout_ms
         pending = Pending(
-            command, size, deadline_ms, future, lane, is_total=timeout_ms != STORE_MS, as_of=as_of
+            command,
+            size,
+            deadline_ms,
+            future,
+            lane,
+            is_total=timeout_ms != STORE_MS,
+            as_of=as_of,
+            guard=guard,
         )
         self._queue.put(pending, lane_limit)
         self._keep_sweeping()

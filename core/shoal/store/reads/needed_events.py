@@ -11,7 +11,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -77,29 +77,50 @@ class Needed:
                 delivery.note_removal(position, partial(report, loss) if position in handed_out else None)
         return self.loss
 
+    def outstanding(self) -> Iterator[tuple[int, bool]]:
+        """Yield the version of each undecided event that a removal would lose now, and whether it is parked."""
+        if self._undecided:
+            needed = self._needed(self._undecided, self._handed_out())
+            yield from ((version, position in self.parked) for position, version in needed)
+
+    def _handed_out(self) -> set[int]:
+        delivery = self._delivery_of(self.state.name)
+        return set() if delivery is None else delivery.handed_out()
+
+    def _needed(self, events: Sequence[tuple[int, int]], handed_out: set[int]) -> Iterator[tuple[int, int]]:
+        reached = self.reached
+        settled = {*self.state.settled}
+        for position, version in events:
+            is_due = position > reached and position not in settled
+            if position not in handed_out and (is_due or position in self.parked):
+                yield position, version
+
     def _decide(self, events: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
         """Add the needed ones among `events` to the loss, and return those that are handed out."""
         if not events:
             return []
-        delivery = self._delivery_of(self.state.name)
-        reached = self.reached
-        settled = {*self.state.settled}
-        handed_out = set() if delivery is None else delivery.handed_out()
-        for position, version in events:
-            if position in handed_out:
-                continue
+        handed_out = self._handed_out()
+        for position, version in self._needed(events, handed_out):
             if position in self.parked:
                 self.parked.remove(position)
                 self.loss.add_parked(1)
-            elif position > reached and position not in settled:
+            else:
                 self.loss.add_versions(version, version)
         return [each for each in events if each[0] in handed_out]
 
 
 async def count_needed(
-    context: StoreContext, counts: Sequence[Needed], stream_id: str, first: int, end: int
+    context: StoreContext,
+    counts: Sequence[Needed],
+    stream_id: str,
+    first: int,
+    end: int,
+    before_more: Callable[[], object] = object,
 ) -> None:
-    """Offer the versions from `first` to `end - 1` to each of `counts`. Only those that one may need are read."""
+    """Offer the versions from `first` to `end - 1` to each of `counts`. Only those that one may need are read.
+
+    `before_more` is called between two pages, and may raise to end the count.
+    """
     read = context.read_applied
     queries = context.queries
     deadline_ms = context.now_ms() + COUNTING_MS
@@ -121,7 +142,8 @@ async def count_needed(
                     each.parked.update(await read(queries.parked_among, each.state.name, positions))
                 each.offer(rows)
                 await asyncio.sleep(0)
-            at = rows[-1][VERSION] + 1
+            if (at := rows[-1][VERSION] + 1) < end:
+                before_more()
     if at < end:
         await _estimate(context, counts, stream_id, at, end)
 

@@ -34,7 +34,7 @@ from shoal_host.ota.single import SingleUpdate
 from shoal_host.ota.survey import device_status
 from shoal_host.terminal.exits import UNAVAILABLE, USAGE, Failure, exiting_with, one_line
 from shoal_host.terminal.output import note, print_result
-from shoal_host.terminal.risks import can_ask, warn_and_ask
+from shoal_host.terminal.risks import warn_and_ask
 
 
 def _describe_update(name: str, update: UpdateStatus) -> str:
@@ -58,7 +58,9 @@ _force: Final = click.option(
     "--force", is_flag=True, help="Install a bundle that has failed on a board before."
 )
 _yes: Final = click.option(
-    "--yes", is_flag=True, help="Update a board of shoal 0.9 or earlier, although it then cannot fall back."
+    "--yes",
+    is_flag=True,
+    help="Update a board that loses files of its overlay, or that has shoal 0.9 or earlier and cannot fall back.",
 )
 _allow_outage: Final = click.option(
     "--allow-outage", is_flag=True, help="Restart a board even if its cluster cannot store events meanwhile."
@@ -124,7 +126,7 @@ def push(
         )
     update = _single(**options)
     file = open_bundle(bundle)
-    accepted = _ask_about_overlays([file], lambda: [with_device(update.target, DeviceClient.status)])
+    accepted = _ask_about_overlays([file], lambda: [with_device(update.target, DeviceClient.status)], yes=yes)
     started_s = time.monotonic()
     found, sent_bytes = asyncio.run(
         update.push(file, force=force, reboot=not no_reboot, yes=yes, disable=disable, accepted=accepted)
@@ -145,13 +147,15 @@ def rollback(*, as_json: bool, **options: Any) -> None:
     _show_board(asyncio.run(_single(**options).rollback()), as_json=as_json)
 
 
-def _ask_about_overlays(bundles: Sequence[BundleFile], boards: Callable[[], list[DeviceStatus]]) -> list[str]:
-    """On a terminal, ask whether boards may lose files of their overlays. Return the warnings that were accepted.
+def _ask_about_overlays(
+    bundles: Sequence[BundleFile], boards: Callable[[], list[DeviceStatus]], *, yes: bool
+) -> list[str]:
+    """Ask whether boards may lose files of their overlays. Return the warnings that were accepted.
 
     This happens before the update begins, so that neither a question nor a refusal leaves a rollout open.
     """
-    warnings = overlay_warnings(boards(), bundles) if bundles and can_ask() else []
-    warn_and_ask(warnings, "Update anyway?", yes=False)
+    warnings = overlay_warnings(boards(), bundles) if bundles and not yes else []
+    warn_and_ask(warnings, "Update anyway?", yes=yes)
     return warnings
 
 
@@ -296,7 +300,7 @@ def _roll_out(
         return [each for each in states.values() if isinstance(each, DeviceStatus)]
 
     files = [open_bundle(each) for each in bundles]
-    accepted = _ask_about_overlays(files, boards)
+    accepted = _ask_about_overlays(files, boards, yes=yes)
     goal = Goal(
         files, back_to, force=force, ignore_app=ignore_app, yes=yes, disable=disable, accepted=accepted
     )

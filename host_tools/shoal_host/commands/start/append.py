@@ -40,11 +40,10 @@ from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.own_times import check_metadata, timed_records
 from shoal_host.event_files.records import Record, Report
 from shoal_host.event_files.tables import read_table_events, read_table_streams
-from shoal_host.terminal.exits import Failure, visible
+from shoal_host.terminal.exits import visible
 from shoal_host.terminal.output import note, print_json
 from shoal_host.terminal.progress import ProgressBar
-from shoal_host.terminal.prompts import ask_yes_no
-from shoal_host.terminal.risks import can_ask, warn, warning_of
+from shoal_host.terminal.risks import warn_and_ask, warning_of
 
 _TABLES: Final = frozenset({"csv", "tsv"})
 _JSON_OBJECTS: Final = re.compile(rb'(?:\xef\xbb\xbf)?[\s\[]*\{\s*"')
@@ -136,7 +135,9 @@ _UNCHECKED_WARNING: Final = (
     help="Allow the events of a deleted stream to be stored again. Without this option, their ids are "
     "refused for 30 days, because the append may be a late retry.",
 )
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option(
+    "--yes", is_flag=True, help="Answer every question with yes. Without a terminal, the answer is no."
+)
 @table_options
 @target_options
 def append(
@@ -179,9 +180,9 @@ def append(
     has are not stored twice. With --time-column, this also holds for files that overlap. Use the same options each
     time, or the rows count as new.
 
-    The command warns if a file seems to have rows that would be stored twice, or rows of a time that is already rolled
-    up. It checks only samples, and no pipe. On a terminal it then asks. It also asks if the column names look like
-    data, or if the last line may be half written.
+    The command asks if a file seems to have rows that would be stored twice, or rows of a time that is already rolled
+    up. It checks only samples, and no pipe. It also asks if the column names look like data, or if the last line may
+    be half written. Without a terminal and without --yes, it then fails and stores nothing.
     """
     _check_stream(stream_id, file, table)
     common = NewEvent(
@@ -201,7 +202,7 @@ def append(
     # Throughout this module, `once` means that events which are sent again are stored only once.
     once = file is not None if deduplicate is None else deduplicate
     source = _Source(stream_id, file, form, table, common, growing)
-    source, warnings = _checked_file(target, source, once=once, asks=not yes and can_ask())
+    source, warnings = _checked_file(target, source, once=once, asks=not yes)
     hints = file is None and file_format is None and event_type != "-" and not as_json
     batch_appender = BatchAppender(target, expected_version, table, is_idempotent=once, reuses_ids=reuses_ids)
     with warning_of(warnings, as_json=as_json), ProgressBar("appending") as work:
@@ -264,9 +265,7 @@ def _checked_file(target: Target, source: _Source, *, once: bool, asks: bool) ->
         )
     if not (asks and repeats):
         return source, warnings
-    warn(warnings)
-    if not ask_yes_no("Store them again?"):
-        raise Failure(append_checks.NOTHING_STORED)
+    warn_and_ask(warnings, "Store them again?", yes=False, declined=append_checks.NOTHING_STORED)
     return source, []
 
 

@@ -53,6 +53,7 @@ from shoal_host.event_files.repeats import RUN_ROWS, Repeat, Repeats
 from shoal_host.terminal.exits import Failure, visible
 from shoal_host.terminal.progress import ProgressBar
 from shoal_host.terminal.prompts import ask_yes_no
+from shoal_host.terminal.risks import can_ask
 
 SAMPLE_EVENTS: Final = 500
 """How many events are compared at each end of a stream, and on each side of the time of the file's first row."""
@@ -78,23 +79,38 @@ def rewound(file: BinaryIO) -> Iterator[None]:
 
 
 def confirm_names(file: BinaryIO, table: TableOptions) -> None:
-    """Ask before a row that looks like data becomes the column names. Raises Failure if the user declines."""
+    """Ask before a row that looks like data becomes the column names. Raises Failure unless the answer is yes."""
     with rewound(file):
         layout = find_layout(Lines(file, lambda _: None), table)
-    if layout.may_lack_names and not ask_yes_no(
+    if not layout.may_lack_names:
+        return
+    remedy = f"{NOTHING_STORED}: add a line of column names above the first row"
+    if not can_ask():
+        raise Failure(
+            f"the table's first row looks like data, so {remedy}, or pass --yes if it has the names"
+        )
+    if not ask_yes_no(
         "The table's first row looks like data. Use it as the column names, and do not store it?"
     ):
-        raise Failure(f"{NOTHING_STORED}: add a line of column names above the first row")
+        raise Failure(remedy)
 
 
 def holds_back_last_line(file: BinaryIO, *, is_table: bool) -> bool:
-    """Ask about a last line that may be half written, and return whether to leave it for a later import."""
+    """Ask about a last line that may be half written, and return whether to leave it for a later import.
+
+    Raises Failure if nobody can be asked, because a finished file would lose its last row.
+    """
     with rewound(file):
         file.seek(max(0, file.seek(0, os.SEEK_END) - 1))
         last = file.read(1)
     # A table's line counts as whole after a line end or a closing quote. One that ends in zero bytes, as after a power
     # cut, is left out anyway. JSON that is cut off does not parse, unless it is a number.
     may_be_cut = last not in b'\r\n\0"' if is_table else last.isdigit()
+    if may_be_cut and not can_ask():
+        raise Failure(
+            f"the last line has no line end and may be half written, so {NOTHING_STORED}: pass --growing to leave "
+            "that line for a later import, or --yes if the file is finished"
+        )
     return may_be_cut and not ask_yes_no(
         "The last line has no line end, so it may be half written. Store it too?"
     )

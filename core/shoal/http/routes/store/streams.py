@@ -5,15 +5,18 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Literal
+from typing import Annotated, Any, Final, Literal
 from urllib.parse import quote
 
 import msgspec
 from aiohttp import web
+from msgspec import Meta
 
+from shoal.base.timeouts import DELETE_WAIT_MS
 from shoal.errors import (
     BeginningRemoved,
     EventsLost,
+    EventsNeeded,
     NotFound,
     StreamNotFound,
     StreamTombstoned,
@@ -87,12 +90,26 @@ class StreamListing(ReadQuery, frozen=True, kw_only=True):
 class Deletion(msgspec.Struct, frozen=True, kw_only=True):
     """Deletes all events of the stream. A later append recreates the stream and continues its version numbers.
 
-    With `hard`, the stream is deleted permanently and can never be appended to. The expected version can be given in
-    the query or in a header. Whichever of the two parameters is not given there is taken from a JSON or CBOR body.
+    With `hard`, the stream is deleted permanently and can never be appended to. Without `hard` or `force`, the delete
+    waits for the subscriptions and outputs that still need the events, and is refused if they do not get them in time.
+
+    The expected version can also be given in a header. A parameter that is missing is taken from a JSON or CBOR body.
     """
 
     hard: bool = False
     expected_version: ExpectedVersion | None = None
+    force: Annotated[
+        bool, Meta(description="Lets subscriptions and outputs lose the events, and does not wait.")
+    ] = False
+    wait_ms: Annotated[
+        int, Meta(ge=0, le=DELETE_WAIT_MS, description="How long to wait for subscriptions and outputs.")
+    ] = DELETE_WAIT_MS
+    handler_of: (
+        Annotated[
+            Text, Meta(description="The subscription whose consumer sends this, and is not waited for.")
+        ]
+        | None
+    ) = None
 
 
 class Folding(ReadQuery, frozen=True, kw_only=True):
@@ -318,7 +335,7 @@ def _listed(call: Call, query: StreamListing) -> str | None:
     "admin",
     "Delete a stream",
     Response("The stream is deleted, or did not exist"),
-    problems=(WrongExpectedVersion, StreamTombstoned),
+    problems=(WrongExpectedVersion, StreamTombstoned, EventsNeeded),
     headers=_CONDITIONS,
 )
 async def delete(call: Call, query: Deletion) -> web.StreamResponse:
@@ -331,7 +348,14 @@ async def delete(call: Call, query: Deletion) -> web.StreamResponse:
     expected = preconditions.single_expected_version(
         query.expected_version, preconditions.expected_by_header(call)
     )
-    await call.store.streams.delete(call.stream_id, hard=query.hard, expected_version=expected)
+    await call.store.streams.delete_within(
+        query.wait_ms,
+        call.stream_id,
+        expected,
+        hard=query.hard,
+        force=query.force,
+        handler_of=query.handler_of,
+    )
     return web.Response(status=204)
 
 

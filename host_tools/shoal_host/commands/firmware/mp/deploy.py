@@ -29,6 +29,7 @@ from shoal_host.terminal.output import note, print_json
 from shoal_host.terminal.progress import steps
 from shoal_host.terminal.risks import warning_of
 
+_yes: Final = click.option("--yes", is_flag=True, help="Use the program although it calls machine.deepsleep.")
 _APP_DIR: Final = click.Path(exists=True, file_okay=False, path_type=Path)
 
 
@@ -51,6 +52,7 @@ _APP_DIR: Final = click.Path(exists=True, file_okay=False, path_type=Path)
     is_flag=True,
     help="Accept a device that has another name. Events still in its log are then sent under NAME.",
 )
+@_yes
 @mp_dir_option
 @json_option
 def deploy(
@@ -60,6 +62,7 @@ def deploy(
     port: Path | None,
     folder: Path | None,
     rename: bool,
+    yes: bool,
     mp_dir: Path,
     as_json: bool,
 ) -> None:
@@ -71,7 +74,7 @@ def deploy(
     """
     settings = load_settings(mp_dir, name)
     program = read_program(app_dir, compiled=False)  # validate before interrupting the device
-    warnings = confirm_application(app_dir)
+    warnings = confirm_application(app_dir, yes=yes)
     compiled = False
     retries = 0
     with warning_of(warnings, as_json=as_json), steps(quiet=as_json or port is None) as step:
@@ -122,10 +125,11 @@ def _check_folder(folder: Path, mp_dir: Path) -> None:
 @click.option(
     "--source", is_flag=True, help="Use uncompiled .py files, which any version of MicroPython can load."
 )
+@_yes
 @mp_dir_option
 @json_option
 def image(
-    name: str, app_dir: Path, file: Path, *, board: str, source: bool, mp_dir: Path, as_json: bool
+    name: str, app_dir: Path, file: Path, *, board: str, source: bool, yes: bool, mp_dir: Path, as_json: bool
 ) -> None:
     """Build the whole file system of a new device.
 
@@ -136,7 +140,7 @@ def image(
     settings = load_settings(mp_dir, name)
     geometry = BOARDS[board]
     is_uf2 = file.suffix.lower() == ".uf2"
-    warnings = confirm_application(app_dir)
+    warnings = confirm_application(app_dir, yes=yes)
     with warning_of(warnings, as_json=as_json), steps(quiet=as_json) as step:
         step("building the file system")
         content = build_image(initial_files(settings, read_program(app_dir, compiled=not source)), geometry)

@@ -14,7 +14,7 @@ from shoal_host.mp.registry import registered_devices
 from shoal_host.mp.releases import application_files, confirm_application
 from shoal_host.terminal.output import print_json
 from shoal_host.terminal.progress import steps
-from shoal_host.terminal.risks import can_ask, warn_and_ask, warning_of
+from shoal_host.terminal.risks import warn_and_ask, warning_of
 
 
 @click.command(
@@ -39,6 +39,7 @@ from shoal_host.terminal.risks import can_ask, warn_and_ask, warning_of
 )
 @click.option("--source", is_flag=True, help="Send .py files, which any version of MicroPython can load.")
 @click.option("--withdraw", is_flag=True, help="Stop offering the release. Devices that have it keep it.")
+@click.option("--yes", is_flag=True, help="Do not ask about several devices, or about machine.deepsleep.")
 @mp_dir_option
 @target_options
 def release(
@@ -48,6 +49,7 @@ def release(
     version: int | None,
     source: bool,
     withdraw: bool,
+    yes: bool,
     mp_dir: Path,
     target: Target,
     as_json: bool,
@@ -55,8 +57,8 @@ def release(
     """Sign the application in APP_DIR and offer it to devices.
 
     Each device installs the release when it next contacts a node, and returns to its previous version if the new one
-    fails. The outcome is an event in the stream device-NAME. On a terminal, the command asks before it replaces the
-    programs of several devices, unless you give --target.
+    fails. The outcome is an event in the stream device-NAME. The command asks before it replaces the programs of
+    several devices, unless you give --target. Without a terminal, the answer is no.
     """
     if withdraw:
         if version or source:
@@ -69,13 +71,13 @@ def release(
         return
     if app_dir is None:
         raise click.UsageError("pass the directory that contains app.py, or use --withdraw")
-    warnings = confirm_application(app_dir)
+    warnings = confirm_application(app_dir, yes=yes)
     is_chosen = click.get_current_context().get_parameter_source("release_target") != ParameterSource.DEFAULT
-    if not is_chosen and can_ask():
+    if not (is_chosen or yes):
         names = [each.name for each in registered_devices(target) if each.target == release_target]
         if len(names) > 1:
             risk = f"without --target, this replaces the programs of {', '.join(names)}"
-            warn_and_ask([risk], "Release it to all of them?", yes=False)
+            warn_and_ask([risk], "Release it to all of them?", yes=yes)
     with warning_of(warnings, as_json=as_json), steps(quiet=as_json) as step:
         step("compiling")
         files = application_files(app_dir, compiled=not source)
