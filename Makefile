@@ -98,7 +98,7 @@ qemu: image  ## Boot that image in an emulator, or a cluster of NODES=3. ARGS go
 bench: $(BENCH) native  ## Measure, and compare with fdatasync, raw SQLite and others. ARGS=--json for JSON.
 	@# A copy without git's history has no release to compare with.
 	@test -d $(COMPARED)/shoal || { mkdir -p $(COMPARED) && git archive $(notdir $(COMPARED)):core shoal | tar -xC $(COMPARED); } || rm -rf $(COMPARED)
-	@exec $(BIN)/shoal bench $$(test -d $(COMPARED) && echo --release $(COMPARED)) $(ARGS)
+	@exec $(BIN)/shoal bench $$(test -d $(COMPARED) && echo $(call unless_in_args,--release,$(COMPARED))) $(ARGS)
 
 ##@ Check
 

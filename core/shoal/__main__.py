@@ -13,6 +13,7 @@ from typing import Any
 
 import shoal
 from shoal.base.portable.machine import require_posix
+from shoal.base.single_options import Once
 from shoal.config import (
     CONFIG_FILE_VARIABLE,
     CONFIGURATION,
@@ -99,10 +100,12 @@ def parser() -> argparse.ArgumentParser:
         allow_abbrev=False,
     )
     made.add_argument("--version", action="version", version=f"shoald {shoal.__version__}")
-    made.add_argument("--config", metavar="FILE", help="read the configuration from this TOML file")
+    made.add_argument(
+        "--config", action=Once, metavar="FILE", help="read the configuration from this TOML file"
+    )
     for key in CONFIGURATION:
         if key.option is not None:
-            action = "append" if key.path in _REPEATED else "store"
+            action: str | type[Once] = "append" if key.path in _REPEATED else Once
             made.add_argument(key.option, dest=key.path, action=action, metavar=key.metavar, help=_help(key))
     return made
 

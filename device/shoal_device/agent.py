@@ -22,6 +22,7 @@ from shoal.base.amounts import parse_duration
 from shoal.base.clock import SystemClock
 from shoal.base.futures import cancel_and_wait
 from shoal.base.ids import EventIds, unpack
+from shoal.base.single_options import Once
 from shoal.base.text import escape_controls
 from shoal.errors import ConfigError, OtherHistory, ShoalError
 from shoal.server.signals import prepare_signals
@@ -51,15 +52,22 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--url",
+        action=Once,
         default=os.environ.get("SHOAL_URL", DEFAULT_URL),
         help="URLs of the store's nodes, separated by spaces",
     )
-    parser.add_argument("--store", default=os.environ.get("SHOAL_STORE", "main"), help="name of the store")
     parser.add_argument(
-        "--node", default=socket.gethostname(), help="name of this board (default: host name)"
+        "--store", action=Once, default=os.environ.get("SHOAL_STORE", "main"), help="name of the store"
     )
     parser.add_argument(
-        "--interval", type=parse_interval, default=1.0, help="time between readings, from 0.1 seconds to 1d"
+        "--node", action=Once, default=socket.gethostname(), help="name of this board (default: host name)"
+    )
+    parser.add_argument(
+        "--interval",
+        action=Once,
+        type=parse_interval,
+        default=1.0,
+        help="time between readings, from 0.1 seconds to 1d",
     )
     parser.add_argument(
         "--retention-only",

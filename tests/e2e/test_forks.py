@@ -38,7 +38,7 @@ def test_the_events_of_the_survivor_return_to_the_cluster(tmp_path):
         owner.run(remove)
         owner.problems(["no-margin"])
         survivor.data_dir.rename(tmp_path / "aside")
-        survivor._command += ["--bootstrap-expect", "0"]
+        survivor.found_no_cluster()
         survivor.start()
         owner.run("shoal cluster add a")
         owner.problems([])

@@ -32,7 +32,7 @@ def nodes(tmp_path):
     """Three running members, and a node that is not started and may join them."""
     places = places_on_free_ports(tmp_path, "abcd")
     made = [*(BlockingNode(place, places[:3]) for place in places[:3]), BlockingNode(places[3], places)]
-    made[3]._command += ["--bootstrap-expect", "0"]
+    made[3].found_no_cluster()
     made[3].address = places[3].peer_listen
     (config := tmp_path / "node.toml").write_text(CONFIG)
     for node in made:

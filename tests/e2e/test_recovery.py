@@ -209,7 +209,7 @@ def salvage(site, advice):
 def replace_member(site, advice):
     site.node.data_dir.rename(site.directory / "aside")
     assert "--bootstrap-expect 0" in advice
-    site.node._command += ["--bootstrap-expect", "0"]
+    site.node.found_no_cluster()
     site.node.start()
     site.run(f"{commands_in(advice)[0]} --url {site.nodes[1].url}")
     # The node closes its listener for a moment, while it opens the databases that it has received.

@@ -101,7 +101,7 @@ async def test_what_the_first_release_deleted_is_stored_again(data_dir: Path) ->
         writer = Writer(node.session, node.url)
         for stream_id in ("deleted", "begun-anew"):
             await writer.append(stream_id, again, 200)
-            await writer.call("DELETE", f"streams/{stream_id}", status=204)
+            await writer.call("DELETE", f"streams/{stream_id}", {"force": True}, status=204)
             await writer.call("POST", f"streams/{stream_id}?reuse_ids=1", again, 409)
         assert (await writer.call("POST", "verify"))["problems"] == []
 
@@ -154,7 +154,7 @@ async def test_a_nearly_full_disk_delays_the_raise_until_there_is_room(commit: s
             await store.imports.append_batch(IMPORTED)
         assert refusal.value.outcome == "not-applied"
         await store.streams.append("new", ANY_VERSION, events(3))
-        await store.streams.delete("sensor-0")
+        await store.streams.delete("sensor-0", force=True)
         await store.streams.delete("sensor-1", hard=True)
         if commit != FIRST:
             await store.retention.set("new", max_count=2)

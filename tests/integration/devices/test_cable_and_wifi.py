@@ -166,7 +166,7 @@ def test_a_pulled_cables_expired_address_is_given_up_only_if_the_wifi_has_taken_
     run_isolated(cables_stay_pulled, tmp_path)
 
 
-def start_cluster(folder, boards, *discovery):
+def start_cluster(folder, boards, discovery="static", *more):
     """Start nodes that are given only their cables' addresses. By default, they have no other discovery."""
     tls = issue_identities(folder / "tls", [board.name for board in boards])
     places = [
@@ -174,7 +174,9 @@ def start_cluster(folder, boards, *discovery):
         for each in boards
     ]
     for place in places:
-        options = [*cluster_options(place, places), "--peer-listen", "0.0.0.0:4590", *discovery]
+        options = [*cluster_options(place, places), *more]
+        options[options.index("--peer-listen") + 1] = "0.0.0.0:4590"
+        options[options.index("--discovery") + 1] = discovery
         command = shoald_command(place.data_dir, "127.0.0.1:4589", options)
         subprocess.Popen(("ip", "netns", "exec", place.node_id, *command))
     expect_each_to_append(boards)
@@ -219,7 +221,7 @@ def clusters_switch_loses_its_router(folder):
     boards[0].wifi.start()
     (secret := folder / "secret").write_text("known to these three boards")
     secret.chmod(0o600)
-    start_cluster(folder, boards, "--discovery", "multicast", "--secret-file", secret)
+    start_cluster(folder, boards, "multicast", "--secret-file", secret)
     sh("ip link add switch up type bridge")
     for board in boards:
         sh(f"ip link set {board.cable.port} master switch")

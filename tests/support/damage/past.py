@@ -269,9 +269,9 @@ class _Years:
 
     async def forget(self) -> None:
         streams = self.main.streams
-        await self.do(streams.delete("soft"), removes=True)
+        await self.do(streams.delete("soft", force=True), removes=True)
         await self.do(streams.delete("hard", hard=True), removes=True)
-        await self.do(streams.delete("reborn"), removes=True)
+        await self.do(streams.delete("reborn", force=True), removes=True)
         await self.save()
         await self.do(streams.scavenge("trimmed", before_version=18, force=True), removes=True)
         await self.do(self.main.retention.set("logs", max_count=10))
@@ -297,7 +297,7 @@ class _Years:
         await self.work(3)
         await self.save()
         await self.work(4, "newcomer")
-        await self.do(self.main.streams.delete("late-soft"), removes=True)
+        await self.do(self.main.streams.delete("late-soft", force=True), removes=True)
         await self.do(self.main.snapshots.save("kitchen", 9, {"of": "kitchen"}))
         await self.revoke()
         await self.work(4, "newcomer")

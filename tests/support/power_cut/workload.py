@@ -236,7 +236,8 @@ class Workload:
         condition = Condition(Query((QueryItem((event.event_type,), tuple(event.tags or ())),)), position - 1)
         await asyncio.gather(
             self._request(
-                store.streams.delete(stream_id), lambda _: self.model.deleted(stream_id, hard=False)
+                store.streams.delete(stream_id, force=True),
+                lambda _: self.model.deleted(stream_id, hard=False),
             ),
             self._write(store, [StreamWrite(other, ANY_VERSION, self._events(2))], condition),
         )
@@ -246,7 +247,8 @@ class Workload:
         hard = self.rng.random() < 0.1 and len(self.model.events) > 150
         stream_id = STREAMS[0] if hard else self.rng.choice(STREAMS)
         await self._request(
-            store.streams.delete(stream_id, hard=hard), lambda _: self.model.deleted(stream_id, hard=hard)
+            store.streams.delete(stream_id, hard=hard, force=True),
+            lambda _: self.model.deleted(stream_id, hard=hard),
         )
 
     async def _remove_beginning(self, store: Store) -> None:

@@ -141,6 +141,10 @@ class BlockingNode:
         self.name, self.url, self.data_dir = place.node_id, place.url, place.data_dir
         self._command = shoald_command(place.data_dir, place.listen, cluster_options(place, places))
 
+    def found_no_cluster(self) -> None:
+        """From its next start, let the node only join a cluster."""
+        self._command[self._command.index("--bootstrap-expect") + 1] = "0"
+
     def start(self, *, freezable: bool = False) -> None:
         """Start the process. If it is `freezable`, it has its own process group, so that SIGSTOP lasts.
 

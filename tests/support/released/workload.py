@@ -37,6 +37,9 @@ NOWHERE = "shoal+https://token@central.invalid?ca=/missing/ca.pem"
 
 ODD_NAME = "küche ☃/a b?c"
 
+FORCE = {"force": True}
+"""The body of a delete that does not wait for subscriptions. Releases that never wait ignore it."""
+
 
 class Writer:
     """Sends requests to a node and checks the status of each response."""
@@ -123,7 +126,7 @@ async def write_second_run(writer: Writer) -> None:
     await writer.call("PUT", "stores/dropped", status=201)
     await writer.append("anew", readings(9, 1), store="dropped")
     await writer.append("other", readings(3, 3), store="second")
-    await writer.call("DELETE", "streams/deleted", status=204)
+    await writer.call("DELETE", "streams/deleted", FORCE, status=204)
     await writer.call("DELETE", "streams/deleted-for-ever?hard=true", status=204)
     tried_before = await writer.pull("all", 1)  # It is redelivered alone.
     await writer.settle("all", "ack", leases=tried_before)
@@ -267,7 +270,7 @@ async def _append_every_kind(writer: Writer) -> None:
     await writer.append(ODD_NAME, [{"event_type": "said ☃", "data": "hello"}])
     for stream_id in ("deleted", "deleted-for-ever", "begun-anew"):
         await writer.append(stream_id, readings(0, 2))
-    await writer.call("DELETE", "streams/begun-anew", status=204)
+    await writer.call("DELETE", "streams/begun-anew", FORCE, status=204)
     await writer.append("begun-anew", readings(50, 2))
 
 

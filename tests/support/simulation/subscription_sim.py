@@ -226,7 +226,7 @@ class Simulation:
 
     async def _delete(self) -> None:
         stream = self.rng.choice(STREAMS)
-        await self.node.store("main").streams.delete(stream)
+        await self.node.store("main").streams.delete(stream, force=True)
         self.trace.append(f"delete {stream}")
         self.expected = {at: of for at, of in self.expected.items() if of != stream}
         self.events = {at: event for at, event in self.events.items() if event[0] != stream}

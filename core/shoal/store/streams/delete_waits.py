@@ -72,7 +72,7 @@ class DeleteWait:
             # Consumers have kept working during those queries.
             if (parking or self.is_over) and (holders := self._holders(counts)):
                 raise self._refusal(holders, parking)
-            await asyncio.sleep(min(self._pause_s, self._until_s - self._now_s()))
+            await asyncio.sleep(self._pause_s)
             self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S)
             # A count follows only the first events of a long backlog.
             if any(not self._needs_undecided(each) for each in self._holders(counts)):

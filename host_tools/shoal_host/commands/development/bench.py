@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from shoal_host.arguments.options import examples
+from shoal_host.arguments.repeats import refuse_repeats
 
 
 @click.command(
@@ -18,5 +19,6 @@ def bench(arguments: tuple[str, ...]) -> None:
     from shoal_host.bench.__main__ import bench as measure
 
     here = click.get_current_context()
+    refuse_repeats(measure, "bench", arguments, here.find_root())
     with measure.make_context("bench", list(arguments), here.parent) as inner:
         here.exit(measure.invoke(inner))
