@@ -118,6 +118,18 @@ async def test_a_parked_event_refuses_at_once_and_a_replayed_one_is_waited_for(s
 
 
 @pytest.mark.usefixtures("waits")
+async def test_a_parked_event_counts_although_a_new_selector_leaves_it_out(store):
+    await order(store)
+    (event,) = await store.subscriptions.pull("invoices", 1, 5_000)
+    await store.subscriptions.nack("invoices", [event.lease], "park")
+    await store.subscriptions.update("invoices", selector="returned", force=True)
+    with pytest.raises(EventsNeeded, match="parked"):
+        await store.streams.delete("order")
+    await store.subscriptions.skip_parked("invoices")
+    await store.streams.delete("order")
+
+
+@pytest.mark.usefixtures("waits")
 async def test_a_wrong_version_is_refused_at_once(store):
     await order(store)
     with pytest.raises(WrongExpectedVersion):

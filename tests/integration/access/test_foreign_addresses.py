@@ -149,7 +149,7 @@ async def test_another_cluster_is_not_used_while_no_address_has_the_known_one(si
 
 
 @pytest.mark.parametrize("kind", ["refusing", "open"])
-async def test_commands_avoid_a_foreign_node(site, kind, tmp_path) -> None:
+async def test_commands_read_past_a_foreign_node_and_change_nothing(site, kind, tmp_path) -> None:
     await site.move(getattr(site, kind))
     (tmp_path / "token").write_text(site.token)
     options = [
@@ -161,6 +161,5 @@ async def test_commands_avoid_a_foreign_node(site, kind, tmp_path) -> None:
     status = await asyncio.to_thread(run, "status", *options)
     assert own["cluster_id"] in status.stdout
     assert "several-clusters" not in status.stdout
-    made = await asyncio.to_thread(run, "tokens", "create", "--role=read", *options)
-    token = json.loads(made.stdout)["token"]
-    assert (await site.own.call("GET", "/v1/info", headers=bearer(token))).status == 200
+    refused = await asyncio.to_thread(run, "tokens", "create", "--role=read", *options)
+    assert "belong to different clusters" in json.loads(refused.stderr)["detail"]

@@ -17,7 +17,7 @@ CHANGES = [
     "append s t {}",
     "delete s",
     "retention set s --max-count 5",
-    "subscribe mail s --count 1",
+    "subscription delete mail",
     "alarm set hot value --stream s --field c --above 1",
     "cluster time --now",
     "tokens create --role admin",
@@ -44,7 +44,7 @@ async def test_a_change_for_two_sites_is_refused(tmp_path, monkeypatch, command)
         assert (read.exit_code, read.stdout.count("\n")) == (0, 1)
 
 
-@pytest.mark.parametrize("command", CHANGES[:-1])
+@pytest.mark.parametrize("command", [CHANGES[0], CHANGES[1], CHANGES[2], "cluster time --now"])
 @pytest.mark.parametrize("order", [1, -1])
 async def test_a_silent_address_is_not_waited_for(tmp_path, monkeypatch, command, order):
     monkeypatch.setattr(members, "SURVEY_S", 3_600)

@@ -395,7 +395,7 @@ class Consumers:
 
 
 async def _delete(node: Node) -> None:
-    await _streams(node).delete(DELETED)
+    await _streams(node).delete(DELETED, force=True)
 
 
 async def _shorten(node: Node) -> None:

@@ -61,8 +61,12 @@ class Needed:
     def offer(self, rows: Iterable[Row]) -> None:
         """Take the stream's next rows."""
         reached = self.reached
-        unsettled = (row for row in rows if row[POSITION] > reached or row[POSITION] in self.parked)
-        self._undecided += [(row[POSITION], row[VERSION]) for row in unsettled if selects(self.selector, row)]
+        # An event stays parked even if a new selector no longer selects it.
+        self._undecided += [
+            (row[POSITION], row[VERSION])
+            for row in rows
+            if row[POSITION] in self.parked or (row[POSITION] > reached and selects(self.selector, row))
+        ]
         if len(self._undecided) > UNDECIDED_EVENTS:
             self._undecided[UNDECIDED_EVENTS:] = self._decide(self._undecided[UNDECIDED_EVENTS:])
 

@@ -17,7 +17,7 @@ from shoal.model.machine.expected_version import check_expected_version
 from shoal.model.machine.head import Head
 from shoal.model.machine.outdated import Outdated
 from shoal.model.machine.stored_ids import encode_tags
-from shoal.model.machine.subscriptions import Owner, output_name
+from shoal.model.machine.subscriptions import Owner, SubscriptionState, output_name
 from shoal.model.rows import Row
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.needed_events import Needed
@@ -48,7 +48,8 @@ class DeleteWait:
         self._until_s = self._now_s() + min(wait_ms, context.timeout_ms // 2) / 1_000
         self._pause_s = FIRST_PAUSE_S
         self._held: dict[str, int] = {}
-        """For a subscription with a time limit, the first version that it still holds."""
+        """For a subscription with a time limit, the first version before `_end` that it still holds, or `_end`."""
+        self._end = MAX_VERSION
 
     @property
     def is_over(self) -> bool:
@@ -58,13 +59,13 @@ class DeleteWait:
     def refuse_if_over(self, counts: Counts) -> None:
         """Raise EventsNeeded if the time has passed, and a count that is still in progress already shows a holder."""
         holders = self._holders(counts) if self.is_over else []
-        if sure := [each for each in holders if not _has_time_limit(each)]:
+        if sure := [each for each in holders if not _has_time_limit(each.state)]:
             raise self._refusal(sure)
 
     async def until_free(self, counts: Counts) -> None:
         """Wait until no holder is left. Raises EventsNeeded and WrongExpectedVersion, and Outdated for a new count."""
         self._held = {}
-        if any(map(_has_time_limit, self._holders(counts))):
+        if any(_has_time_limit(each.state) for each in self._holders(counts)):
             await self._find_held()
         while holders := self._holders(counts):
             await self.checked_head()
@@ -111,14 +112,14 @@ class DeleteWait:
         name = count.state.name
         held = self._held.get(name, 0)
         is_due = name != self._handler_of and count.loss.last_version >= held
-        return is_due or (count.loss.parked > 0 and held == 0)
+        return is_due or (count.loss.parked > 0 and held < self._end)
 
     async def _find_held(self) -> None:
         stream_id = self._command.stream_id
         if (head := await find_head(self._context, stream_id)) is not None:
-            end = head.version + 1
-            found = await backlogs(self._context, stream_id, head.visible_from, end)
-            self._held = {each.subscription: min(each.held, end) for each in found if each.held > each.first}
+            self._end = head.version + 1
+            found = await backlogs(self._context, stream_id, head.visible_from, self._end)
+            self._held = {each.subscription: each.held for each in found if _has_time_limit(each.state)}
 
     async def _has_parked(self, count: Needed) -> bool:
         """Return whether the subscription has parked an event of the stream, and is not replaying it."""
@@ -151,8 +152,8 @@ class DeleteWait:
         )
 
 
-def _has_time_limit(count: Needed) -> bool:
-    return count.state.options.retention_hold_max_ms is not None
+def _has_time_limit(state: SubscriptionState) -> bool:
+    return state.options.retention_hold_max_ms is not None
 
 
 def _proposed_rows(commands: Sequence[Command], delete: DeleteStream) -> Iterator[Row]:
