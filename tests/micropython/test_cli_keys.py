@@ -218,8 +218,7 @@ def test_list_shows_what_is_available(monkeypatch):
 def test_a_release_names_its_devices_and_asks_if_several_were_not_chosen(monkeypatch):
     def on_terminal(*options, agrees=False, code=0):
         with monkeypatch.context() as patch:
-            for module in ("terminal.risks", "commands.firmware.mp.release"):
-                patch.setattr(f"shoal_host.{module}.can_ask", lambda: True)
+            patch.setattr("shoal_host.terminal.risks.can_ask", lambda: True)
             patch.setattr("shoal_host.terminal.risks.ask_yes_no", lambda _: agrees)
             return mp("release", "app", *options, code=code)
 
@@ -230,7 +229,8 @@ def test_a_release_names_its_devices_and_asks_if_several_were_not_chosen(monkeyp
     assert "programs of barn, desk\n" in on_terminal(code=1)
     assert "Version 2 " in on_terminal(agrees=True)
     assert "program of barn, desk;" in on_terminal("--target", "default")
-    assert mp_json("release", "app")["devices"] == ["barn", "desk"]
+    assert "pass --yes" in mp("release", "app", code=1)
+    assert mp_json("release", "app", "--yes")["devices"] == ["barn", "desk"]
 
 
 @pytest.mark.slow

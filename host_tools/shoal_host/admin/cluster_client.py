@@ -22,6 +22,7 @@ import msgspec
 
 from shoal.base import timeouts
 from shoal.base.futures import cancel_and_wait
+from shoal.base.one_cluster import SILENT_URLS
 from shoal.client.calls import Options, Request
 from shoal.client.http_messages import HttpRequest, Response
 from shoal.client.http_request import HttpExchange
@@ -169,7 +170,11 @@ class ClusterClient:
         """
         if len(self.urls) == 1 and self._transport.members.known_id:
             return list(self.urls)
-        responses = await asyncio.gather(*(self._query(url, self._first_limits()) for url in self.urls))
+        if self._transport.members.must_compare:
+            await self._transport.members.compare(changes=False)
+        silent = [url for url in self.urls if url in (SILENT_URLS.get() or ())]
+        asked = (url for url in self.urls if url not in silent)
+        responses = await asyncio.gather(*(self._query(url, self._first_limits()) for url in asked))
         foreign = self._foreign(responses)
         own = sorted((it for it in responses if it.url not in foreign), key=lambda it: not it.identity)
         for error in (it.error for it in own):
@@ -177,7 +182,7 @@ class ClusterClient:
                 len(self.urls) == 1 and isinstance(error, Unreachable | Timeout)
             ):
                 raise error
-        return [it.url for it in own]
+        return [it.url for it in own] + silent
 
     def _foreign(self, responses: Sequence[NodeResponse]) -> dict[str, NodeResponse]:
         """Choose the cluster, and return an error in place of each response from outside it, by URL."""

@@ -162,4 +162,4 @@ async def test_commands_read_past_a_foreign_node_and_change_nothing(site, kind, 
     assert own["cluster_id"] in status.stdout
     assert "several-clusters" not in status.stdout
     refused = await asyncio.to_thread(run, "tokens", "create", "--role=read", *options)
-    assert "belong to different clusters" in json.loads(refused.stderr)["detail"]
+    assert "belong to different clusters" in refused.stderr

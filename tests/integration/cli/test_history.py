@@ -12,7 +12,6 @@ import pytest
 from shoal import connect
 from shoal.store.series import rolling_up
 from shoal_host.commands.events import series
-from shoal_host.commands.start import append
 from tests.integration.cli.test_cluster import shoal
 from tests.support.fixtures.http_node import running_node
 
@@ -45,14 +44,12 @@ async def roll_up():
 
 
 @pytest.mark.slow
-async def test_only_unknown_rows_of_a_rolled_up_time_get_a_warning(imported, monkeypatch):
+async def test_only_unknown_rows_of_a_rolled_up_time_get_a_warning(imported):
     await imported(range(100))
     await roll_up()
     for harmless in (range(120), range(-50, -10), range(200, 220)):
         assert "has roll-ups" not in await imported(harmless)
-    assert "has roll-ups of the time of line 2" in await imported([8.5, *range(300, 900)])
-    monkeypatch.setattr(append, "can_ask", lambda: True)
-    monkeypatch.setattr(append, "ask_yes_no", lambda _: False)
+    assert "has roll-ups of the time of line 2" in await imported([8.5, *range(300, 900)], "--yes")
     assert "nothing was appended" in await imported(range(50), "--no-deduplicate", code=1)
 
 

@@ -36,6 +36,8 @@ async def test_a_change_for_two_sites_is_refused(tmp_path, monkeypatch, command)
     monkeypatch.setattr(members, "LATER_S", 60)
     async with running_node(tmp_path / "1") as one, running_node(tmp_path / "2") as two:
         await one.append("s", 1)
+        for node in (one, two):
+            await node.call("PUT", "/v1/subscriptions/mail", {"type": "all"})
         refused = await shoal(f"{command} --url {one.url} --url {two.url}")
         assert refused.exit_code == 2
         assert f"{one.url} and {two.url} belong to different clusters" in refused.stderr

@@ -87,7 +87,7 @@ def test_deep_sleep_is_found_in_bytecode(tmp_path):
 @pytest.mark.parametrize(
     "command", ["release app", "deploy barn app --folder out", "image barn app out --board pico-w"]
 )
-def test_deep_sleep_stops_only_a_person_who_declines(command, on_terminal, tmp_path, monkeypatch):
+def test_deep_sleep_needs_a_yes(command, on_terminal, tmp_path, monkeypatch):
     def go_on(*_arguments, **_options):
         raise Failure("went on")
 
@@ -96,10 +96,11 @@ def test_deep_sleep_stops_only_a_person_who_declines(command, on_terminal, tmp_p
     monkeypatch.setattr("shoal_host.commands.firmware.mp.deploy.load_settings", lambda *_: None)
     for module in ("deploy", "release"):
         monkeypatch.setattr(f"shoal_host.commands.firmware.mp.{module}.steps", go_on)
-    for module in ("terminal.risks", "mp.releases"):
-        monkeypatch.setattr(f"shoal_host.{module}.can_ask", lambda: on_terminal)
+    monkeypatch.setattr(risks, "can_ask", lambda: on_terminal)
     monkeypatch.setattr(risks, "ask_yes_no", lambda _: False)
     printed = run("mp", *command.split()).stderr
     assert "machine.deepsleep (app.py, line 2)" in printed
-    assert ("nothing was changed" if on_terminal else "went on") in printed
+    assert "nothing was changed" in printed
+    agreed = run("mp", *command.split(), "--yes").stderr
+    assert ("machine.deepsleep" in agreed, "went on" in agreed) == (True, True)
     assert on_terminal or run("mp", *command.split(), "--json").stderr.startswith('{"error"')

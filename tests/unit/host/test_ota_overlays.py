@@ -84,13 +84,12 @@ def test_a_rollout_warns_of_each_board_that_has_a_record(tmp_path, capsys) -> No
     assert "may drop" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("answer", "installs"), [(None, True), (True, True), (False, False)])
-def test_a_push_warns_once_and_asks_only_on_a_terminal(answer, installs, tmp_path, monkeypatch) -> None:
+@pytest.mark.parametrize(("answer", "installs"), [(None, False), ("--yes", True), (True, True), (False, False)])
+def test_a_push_warns_once_and_needs_a_yes(answer, installs, tmp_path, monkeypatch) -> None:
     installed = pushed_to(monkeypatch, board("barn", overlay(tmp_path, "etc/fstab")), bundle()).installed
     monkeypatch.setattr(risks, "ask_yes_no", lambda _: answer)
-    for module in (ota, risks):
-        monkeypatch.setattr(module, "can_ask", lambda: answer is not None)
-    result = run("ota", "push", __file__, "--no-reboot", "--json")
+    monkeypatch.setattr(risks, "can_ask", lambda: isinstance(answer, bool))
+    result = run("ota", "push", __file__, "--no-reboot", "--json", *["--yes"] * (answer == "--yes"))
     assert (result.exit_code == 0, bool(installed)) == (installs, installs), result.output
     assert result.stderr.count("/etc/fstab") == 1
 
@@ -101,8 +100,7 @@ def test_a_declined_rollout_never_begins(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(ota, "with_cluster", lambda *_: (states, ()))
     monkeypatch.setattr(ota, "roll_out", lambda **_: pytest.fail("the rollout began"))
     monkeypatch.setattr(risks, "ask_yes_no", lambda _: False)
-    for module in (ota, risks):
-        monkeypatch.setattr(module, "can_ask", lambda: True)
+    monkeypatch.setattr(risks, "can_ask", lambda: True)
     assert "nothing was changed" in run("ota", "rollout", __file__).stderr
 
 

@@ -1,4 +1,4 @@
-"""Commands that would lose or duplicate events ask on a real terminal, and warn in scripts."""
+"""Commands that would lose or duplicate events ask on a real terminal, and answer no to a danger in scripts."""
 
 from __future__ import annotations
 
@@ -122,12 +122,12 @@ os.setpgid(0, 0)
 @pytest.mark.slow
 @pytest.mark.parametrize("before", ["os.dup2(os.open(os.devnull, os.O_WRONLY), 2)", IN_BACKGROUND])
 @pytest.mark.parametrize(
-    ("words", "done"), [("delete s", "stored []"), ("append s x --file", "'version': 3")]
+    ("words", "code", "done"), [("delete s", 0, "stored []"), ("append s x --file", 1, "'version': 1")]
 )
-def test_a_script_never_waits_for_an_answer_that_cannot_come(tmp_path: Path, before, words, done) -> None:
+def test_a_script_never_waits_for_an_answer_that_cannot_come(tmp_path: Path, before, words, code, done) -> None:
     (file := tmp_path / "log.csv").write_text("c\n1\n2\n")
-    code, screen = on_terminal([*words.split(), *([str(file)] if "--file" in words else [])], b"", before)
-    assert (code, done in screen) == (0, True)
+    ended, screen = on_terminal([*words.split(), *([str(file)] if "--file" in words else [])], b"", before)
+    assert (ended, done in screen) == (code, True)
 
 
 @pytest.mark.slow
@@ -143,7 +143,7 @@ def test_a_person_is_told_that_a_pipe_is_not_compared() -> None:
     assert (code, "not compared with the stored events" in screen) == (0, True)
 
 
-@pytest.mark.parametrize("words", ["delete s", "append s other - --format csv --deduplicate"])
+@pytest.mark.parametrize("words", ["delete s", "append s other - --format csv --deduplicate --yes"])
 def test_no_warning_precedes_an_error_in_json(words: str) -> None:
     shoal, arguments = prepared(), [*words.split(), "--json"]
     failed = shoal(*arguments, "--expected-version", "7", stdin="c\n1\n2\n", code=3)

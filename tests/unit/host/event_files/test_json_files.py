@@ -146,7 +146,7 @@ def test_anything_else_is_refused_with_line_cause_and_remedy(
 ) -> None:
     (tmp_path / "events.json").write_bytes(raw)
     store = Recorder()
-    result = run("append", "s", "t", "--file", str(tmp_path / "events.json"), store=store)
+    result = run("append", "s", "t", "--file", str(tmp_path / "events.json"), "--yes", store=store)
     assert (result.exit_code, store.appends) == (2, [])
     assert message in result.stderr
     assert result.stderr.count("\n") == 1

@@ -203,8 +203,12 @@ def test_a_growing_file_waits_for_the_end_of_the_repeated_hour(send: Importer) -
     assert [time[11:16] for time, _ in send.events()] == ["23:30", "00:30", "01:00"]
 
 
-def test_a_last_row_without_a_line_end_is_stored_with_a_warning(send: Importer) -> None:
-    assert "line 3 has no line end and may be half written" in send(CLEAN.rstrip(), *TYPED)
+def test_a_script_must_say_whether_a_last_row_without_a_line_end_is_whole(send: Importer) -> None:
+    refusal = send(CLEAN.rstrip(), *TYPED, code=1)
+    assert ("--growing" in refusal, "--yes" in refusal, send.shoal.json("streams")["streams"]) == (True, True, [])
+    send(CLEAN.rstrip(), *TYPED, "--growing")
+    assert send.events() == EVENTS[:1]
+    assert "line 3 has no line end and may be half written" in send(CLEAN.rstrip(), *TYPED, "--yes")
     assert send.events() == EVENTS
 
 
@@ -247,7 +251,7 @@ ZEROS = "\0" * 512
     ids=range(13),
 )
 def test_damage_from_a_power_cut_is_skipped_and_reported(send: Importer, text: str) -> None:
-    assert "warning: left out" in send(text, *TYPED)
+    assert "warning: left out" in send(text, *TYPED, "--yes")
     assert send.events() == EVENTS
 
 
@@ -329,7 +333,7 @@ def test_a_ragged_row_does_not_turn_data_into_titles(send: Importer, text: str) 
     ],
 )
 def test_a_title_as_wide_as_the_table_is_not_its_header(send: Importer, text: str, first: Any) -> None:
-    send(text)
+    send(text, "--yes")
     assert send.data()[0] == first
 
 
@@ -424,4 +428,5 @@ def test_a_table_of_words_and_numbers_is_read_whole_or_refused() -> None:
 def test_a_row_of_data_does_not_become_the_column_names_in_silence(
     send: Importer, text: str, *, warns: bool
 ) -> None:
-    assert ("line 1 looks like a row of data" in send(text)) == warns
+    assert ("or pass --yes" in send(text, code=int(warns))) == warns
+    assert ("line 1 looks like a row of data" in send(text, "--yes")) == warns

@@ -67,7 +67,7 @@ def test_rows_below_dashes_keep_the_ids_from_when_the_dashes_were_stored(board: 
 @ANY_OPTIONS
 @pytest.mark.parametrize("totals", ["Total,,7\n", ",Summe:,7", "\nSum,,7\nAverage,,3.5\n\n"])
 def test_totals_are_left_out(board: Board, totals: str, options: Any) -> None:
-    assert "a row of totals" in board.send(HEADER + ROWS + totals, *options)
+    assert "a row of totals" in board.send(HEADER + ROWS + totals, *options, "--yes")
     assert board.rain() == [3, 4]
 
 

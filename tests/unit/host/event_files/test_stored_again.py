@@ -32,7 +32,7 @@ def warns(tmp_path: Path) -> Warns:
         start = datetime(2026, 1, 10, tzinfo=UTC)
         lines = [f"{start + timedelta(minutes=5 * row):%Y-%m-%d %H:%M},{value(row)},a\n" for row in rows]
         (tmp_path / "log.csv").write_text("".join(["time,c,sensor\n", *lines]))
-        result = shoal("append", "s", kind, "--file", str(tmp_path / "log.csv"), "--json", *options)
+        result = shoal("append", "s", kind, "--file", str(tmp_path / "log.csv"), "--json", "--yes", *options)
         assert "warnings" not in result.stdout
         return "would store rows again" in result.stderr
 
@@ -117,7 +117,10 @@ def test_a_longer_export_finds_the_few_rows_that_are_stored(warns: Warns, monkey
 def test_a_file_on_standard_input_is_compared_too() -> None:
     shoal, options = Shell(), ("-", "--format", "csv", "--deduplicate")
     shoal("append", "s", "t", *options, stdin="c\n1\n2\n")
-    assert "would store rows again" in shoal("append", "s", "other", *options, stdin="c\n1\n2\n").stderr
+    refusal = shoal("append", "s", "other", *options, stdin="c\n1\n2\n", code=1).stderr
+    assert "would store rows again" in refusal
+    assert "nothing was appended: to go on anyway, pass --yes" in refusal
+    assert len(shoal.json("read", "s")["events"]) == 2
 
 
 def test_equal_rows_of_one_file_are_all_stored_and_then_recognised(warns: Warns) -> None:
