@@ -92,7 +92,7 @@ def sent(*numbers: int, kind: str = "e", tags: list[str] | None = None) -> list[
 @pytest.mark.parametrize("name", STORE_METHODS)
 async def test_every_method_has_the_parameters_of_erl_esdb(name: str) -> None:
     parameters = tuple(inspect.signature(getattr(Gateway, name)).parameters)[1:]
-    assert tuple(each for each in parameters if each != "allow_removed") == STORE_METHODS[name]
+    assert tuple(each for each in parameters if each not in {"allow_removed", "force"}) == STORE_METHODS[name]
 
 
 async def test_the_gateway_has_no_other_public_methods() -> None:

@@ -141,7 +141,7 @@ async def test_deleted_events_are_not_delivered(store):
     await append(store, 1, stream_id="gone")
     await append(store, 2)
     await store.subscriptions.create("all", None, "sub")
-    await store.streams.delete("gone")
+    await store.streams.delete("gone", force=True)
     await append(store, 3, stream_id="gone")
     assert positions(await pull(store, 2)) == [2, 4]  # the record of the loss has a position too
     assert await nothing(store)

@@ -82,7 +82,7 @@ async def test_a_deleted_event_needs_no_ack_even_if_it_was_read_ahead(store):
     assert len(await store.subscriptions.pull("sub", 3)) == 1
     with pytest.raises(LeaseExpired):
         await store.subscriptions.ack("s", "sub", 2)
-    await store.streams.delete("s")
+    await store.streams.delete("s", force=True)
     assert await store.subscriptions.ack("s", "sub", 2) == 0
 
 

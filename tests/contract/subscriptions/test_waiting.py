@@ -92,7 +92,7 @@ async def test_a_reset_makes_the_wait_start_over(store):
 async def test_deleted_events_are_not_waited_for(store):
     await prepared(store)
     task = await waiting(store, 4)
-    await store.streams.delete("s")
+    await store.streams.delete("s", force=True)
     await task
 
 
@@ -148,7 +148,7 @@ async def test_a_wait_for_one_stream_follows_its_replay_a_reset_and_its_deletion
             await store.subscriptions.wait_for("sub", 2, SHORT_MS, stream_id="s")
         assert not task.done()
         await store.subscriptions.reset("sub", "beginning")
-    await store.streams.delete("s")
+    await store.streams.delete("s", force=True)
     await task
 
 

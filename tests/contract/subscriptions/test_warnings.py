@@ -54,5 +54,5 @@ async def test_a_timeout_quotes_the_last_failure_of_an_awaited_event(store):
         await store.subscriptions.wait_for("sub", 2, 0)
     with pytest.raises(Timeout, match=r"wait longer$"):
         await store.subscriptions.wait_for("sub", 2, 0, stream_id="b")
-    await store.streams.delete("b")
+    await store.streams.delete("b", force=True)
     await store.subscriptions.wait_for("sub", 2, 0, stream_id="b")

@@ -307,7 +307,7 @@ async def test_a_delete_at_a_follower_counts_the_events_in_flight_only_when_thei
     await follower.call("POST", f"{ONE}/pull", {"count": 2, "wait_ms": 5_000})
     for version, status in ((1, 412), (2, 204)):
         assert (
-            await follower.call("DELETE", "/v1/streams/cart", headers={"If-Match": f'"{version}"'})
+            await follower.call("DELETE", "/v1/streams/cart?force=true", headers={"If-Match": f'"{version}"'})
         ).status == status
 
     async def lost() -> list[int]:

@@ -194,7 +194,7 @@ async def test_unsent_and_parked_events_that_are_removed_are_counted(server, tar
     await until_status(server, lost=3, parked=0, lag=3)
     assert "output 'out' loses 3 unsent events" in caplog.text
     assert (await server.call("DELETE", "/v1/streams/b?expected_version=9")).status == 409
-    await server.call("DELETE", "/v1/streams/b")
+    await server.call("DELETE", "/v1/streams/b?force=true")
     await until_status(server, lost=5, lag=1)
     target.failure = None
     await until_status(server, lost=5, lag=0)

@@ -28,7 +28,7 @@ async def test_increments_include_deletes_acknowledgements_and_created_and_dropp
         chain = [await back_up(node, tmp_path / "0")]
         main = node.store("main")
         await main.streams.append("a", ANY_VERSION, events(3))
-        await main.streams.delete("d")
+        await main.streams.delete("d", force=True)
         await main.snapshots.delete("a")
         generation = main._context.memory.subscriptions["mail"].generation
         await submit(main, Settle("main", "mail", generation, 9, [], []))

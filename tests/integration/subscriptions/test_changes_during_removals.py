@@ -38,7 +38,7 @@ REMOVALS = {
     "batch": lambda store, name: store.streams.scavenge_matching(f"{name}*", **LAST_ONLY),
     "policy": enforce,
     "forced": lambda store, name: store.streams.scavenge(name, force=True, **LAST_ONLY),
-    "delete": lambda store, name: store.streams.delete(name),
+    "delete": lambda store, name: store.streams.delete(name, force=True),
 }
 
 

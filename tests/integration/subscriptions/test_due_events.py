@@ -230,5 +230,5 @@ async def test_a_delete_records_the_events_that_were_appended_and_committed_duri
         store = node.store("main")
         await store.subscriptions.create("event_type", "p", "sub")
         await append(store, "a")
-        await store.streams.delete("a")
+        await store.streams.delete("a", force=True)
         assert await records(store) == [Loss("sub", "a", 0, 2, events=3)]

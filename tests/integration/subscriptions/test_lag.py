@@ -47,7 +47,7 @@ async def test_the_lag_equals_a_count_of_all_events(tmp_path: Path, monkeypatch,
             await streams.append(stream_id, ANY_VERSION, events)
             match random.randrange(8):
                 case 0 if not any(settled.values()) or random.random() < 0.5:
-                    await streams.delete(stream_id)
+                    await streams.delete(stream_id, force=True)
                 case 1 | 2:
                     await commit(node)
                 case 3:

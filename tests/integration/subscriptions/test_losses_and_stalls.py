@@ -71,7 +71,7 @@ async def test_only_needed_events_count_as_lost(store, monkeypatch, how, durabil
     if how == "scavenge":
         await store.streams.scavenge("s", keep_versions=1, require_snapshot=False, force=True)
     else:
-        await store.streams.delete("s", hard=how == "hard")
+        await store.streams.delete("s", hard=how == "hard", force=True)
     assert await records(store) == [Loss("sub", "s", 2, 6, parked=1, events=3, erased=how == "hard")]
     assert await lost(store) == ([] if how == "hard" else [3])
 
@@ -89,10 +89,10 @@ async def test_retention_removes_and_records_the_events_behind_a_parked_one(stor
 async def test_refused_repeated_and_concurrent_deletes_count_nothing_twice(store):
     await append(store)
     with pytest.raises(WrongExpectedVersion):
-        await store.streams.delete("s", expected_version=7)
+        await store.streams.delete("s", expected_version=7, force=True)
     assert await lost(store) == []
-    await asyncio.gather(store.streams.delete("s"), store.streams.delete("s"))
-    await store.streams.delete("s")
+    await asyncio.gather(store.streams.delete("s", force=True), store.streams.delete("s", force=True))
+    await store.streams.delete("s", force=True)
     assert await lost(store) == [1]
 
 
@@ -107,14 +107,14 @@ async def test_what_happens_during_the_count_is_considered(tmp_path, monkeypatch
         store = node.store("main")
         await store.subscriptions.create("all", None, "sub", ordered=False)
         await append(store, "pp")
-        await store.streams.delete("s")
+        await store.streams.delete("s", force=True)
         assert await records(store) == [Loss("sub", "s", 2, 2, parked=1, events=2)]
 
 
 async def test_repeated_losses_share_a_record_and_one_finding_for_a_day(store, clock):
     for number in range(14):
         await append(store, "pp", f"s{number}")
-        await store.streams.delete(f"s{number}")
+        await store.streams.delete(f"s{number}", force=True)
     clock.advance(1_000)
     await eventually(lambda: store.head == 28 + 11)
     assert (await records(store))[10:] == [Loss("sub", "s10", 0, 1, 0, 8, ["s11", "s12", "s13"])]
@@ -129,7 +129,7 @@ async def test_each_loss_of_an_output_has_its_own_record(store):
     streams = [f"s{number}" for number in range(losses.SINGLE_RECORDS + 2)]
     for stream in streams:
         await append(store, "x", stream)
-        await store.streams.delete(stream)
+        await store.streams.delete(stream, force=True)
     assert [(each.stream_id, each.events) for each in await records(store)] == [(each, 1) for each in streams]
 
 
@@ -140,7 +140,7 @@ async def test_a_loss_outlasts_a_restart_but_not_its_subscription(tmp_path, monk
         for name in ("kept", "renewed"):
             await store.subscriptions.create("stream", "ß", name)
         await append(store, stream="ß")
-        await store.streams.delete("ß")
+        await store.streams.delete("ß", force=True)
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         await store.subscriptions.unsubscribe("renewed")
@@ -160,7 +160,7 @@ async def test_a_record_that_is_refused_does_not_fail_the_delete_and_is_written_
     submit = store._context.submit
     with monkeypatch.context() as patch:
         patch.setattr(store._context, "submit", refuse_appends)
-        await store.streams.delete("s")
+        await store.streams.delete("s", force=True)
     clock.advance(1_000)
     await eventually(lambda: store.head, equal_to(2))
     assert await lost(store) == [1]
@@ -175,7 +175,7 @@ async def test_events_that_cannot_be_read_are_deleted_and_estimated(store, monke
     await append(store, "px")
     with monkeypatch.context() as patch:
         patch.setattr(store._context.queries, "stream_rows", fail)
-        await store.streams.delete("s")
+        await store.streams.delete("s", force=True)
     assert await records(store) == [Loss("sub", "s", 0, 1, events=2, estimated=True)]
 
 

@@ -171,7 +171,7 @@ async def test_an_event_deleted_while_it_waits_is_not_delivered(node, subscripti
     await append(node, 3, stream="kept")
     await subscriptions.create("all", None, "sub", backoff_ms=[])
     first = await subscriptions.pull("sub", 1)
-    await node.store("main").streams.delete("gone")
+    await node.store("main").streams.delete("gone", force=True)
     await subscriptions.nack("sub", leases(first))
     found = await subscriptions.pull("sub")
     assert {event.stream_id for event in found} == {"kept"}

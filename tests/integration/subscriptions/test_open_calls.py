@@ -358,7 +358,7 @@ async def test_a_stream_deleted_while_the_first_consumer_joins_is_not_blocked(
     async def slow(*arguments: Any) -> Any:
         found = await read(*arguments)
         monkeypatch.setattr(subscriptions._context, "read_applied", read)
-        await node.store("main").streams.delete("s")
+        await node.store("main").streams.delete("s", force=True)
         await append(node)
         return found
 

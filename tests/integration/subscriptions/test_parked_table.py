@@ -152,7 +152,7 @@ async def test_an_event_that_is_deleted_during_the_question_is_not_delivered(sto
     await append(store, "a")
     await park_next(store)
     await append(store, "bc")
-    after_next(store, monkeypatch, "first_parked_of_streams", lambda: store.streams.delete("b"))
+    after_next(store, monkeypatch, "first_parked_of_streams", lambda: store.streams.delete("b", force=True))
     assert places(await store.subscriptions.pull("sub")) == [3]
 
 

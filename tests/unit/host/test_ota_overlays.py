@@ -84,7 +84,9 @@ def test_a_rollout_warns_of_each_board_that_has_a_record(tmp_path, capsys) -> No
     assert "may drop" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("answer", "installs"), [(None, False), ("--yes", True), (True, True), (False, False)])
+@pytest.mark.parametrize(
+    ("answer", "installs"), [(None, False), ("--yes", True), (True, True), (False, False)]
+)
 def test_a_push_warns_once_and_needs_a_yes(answer, installs, tmp_path, monkeypatch) -> None:
     installed = pushed_to(monkeypatch, board("barn", overlay(tmp_path, "etc/fstab")), bundle()).installed
     monkeypatch.setattr(risks, "ask_yes_no", lambda _: answer)

@@ -25,21 +25,24 @@ _CURRENT: Final = ContextVar[Handling | None]("handling", default=None)
 
 def begin_handling(subscription: str, history: Callable[[], str]) -> Handling:
     """Note that the calling task or thread now works on an event of `subscription`."""
-    outer = _CURRENT.get()
-    while outer is not None and outer.is_over:
-        outer = outer.outer
-    _CURRENT.set(handling := Handling(subscription, history, outer))
+    _CURRENT.set(handling := Handling(subscription, history, _unfinished(_CURRENT.get())))
+    return handling
+
+
+def _unfinished(handling: Handling | None) -> Handling | None:
+    while handling is not None and handling.is_over:
+        handling = handling.outer
     return handling
 
 
 def is_in_handler() -> bool:
-    """Return whether the caller may be a handler of any store."""
-    return _CURRENT.get() is not None
+    """Return whether the caller is a handler of any store."""
+    return _unfinished(_CURRENT.get()) is not None
 
 
 def handled_subscription(history: str) -> str | None:
     """Return the subscription whose event the caller works on, if it is one of the store with this history id."""
-    handling = _CURRENT.get()
-    while handling is not None and (handling.is_over or handling.history() != history):
-        handling = handling.outer
+    handling = _unfinished(_CURRENT.get())
+    while handling is not None and handling.history() != history:
+        handling = _unfinished(handling.outer)
     return None if handling is None else handling.subscription

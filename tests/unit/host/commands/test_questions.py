@@ -124,7 +124,9 @@ os.setpgid(0, 0)
 @pytest.mark.parametrize(
     ("words", "code", "done"), [("delete s", 0, "stored []"), ("append s x --file", 1, "'version': 1")]
 )
-def test_a_script_never_waits_for_an_answer_that_cannot_come(tmp_path: Path, before, words, code, done) -> None:
+def test_a_script_never_waits_for_an_answer_that_cannot_come(
+    tmp_path: Path, before, words, code, done
+) -> None:
     (file := tmp_path / "log.csv").write_text("c\n1\n2\n")
     ended, screen = on_terminal([*words.split(), *([str(file)] if "--file" in words else [])], b"", before)
     assert (ended, done in screen) == (code, True)

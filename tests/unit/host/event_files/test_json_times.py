@@ -60,4 +60,6 @@ def test_a_file_that_was_imported_without_its_times_brings_a_warning(tmp_path):
     shoal, file = Shell(), tmp_path / "a.jsonl"
     file.write_text("".join(f'{{"t": "2026-01-10T09:0{n}:00Z", "celsius": {n}}}\n' for n in range(9)))
     shoal("append", "s", "read", "--file", str(file))
-    assert "would store rows again" in shoal("append", "s", "read", "--file", str(file), *TIMED, code=1).stderr
+    assert (
+        "would store rows again" in shoal("append", "s", "read", "--file", str(file), *TIMED, code=1).stderr
+    )

@@ -205,7 +205,11 @@ def test_a_growing_file_waits_for_the_end_of_the_repeated_hour(send: Importer) -
 
 def test_a_script_must_say_whether_a_last_row_without_a_line_end_is_whole(send: Importer) -> None:
     refusal = send(CLEAN.rstrip(), *TYPED, code=1)
-    assert ("--growing" in refusal, "--yes" in refusal, send.shoal.json("streams")["streams"]) == (True, True, [])
+    assert ("--growing" in refusal, "--yes" in refusal, send.shoal.json("streams")["streams"]) == (
+        True,
+        True,
+        [],
+    )
     send(CLEAN.rstrip(), *TYPED, "--growing")
     assert send.events() == EVENTS[:1]
     assert "line 3 has no line end and may be half written" in send(CLEAN.rstrip(), *TYPED, "--yes")
