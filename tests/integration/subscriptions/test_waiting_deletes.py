@@ -13,6 +13,8 @@ import shoal.sync
 from shoal.errors import EventsNeeded
 from shoal.model.machine.commands import Append, ProposedEvent, Write
 from shoal.store.pipeline.context import StoreContext
+from shoal.store.reads import needed_events
+from shoal.store.streams import streams as local_streams
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
 from shoal.types import ANY_VERSION, NewEvent
@@ -101,6 +103,21 @@ async def test_the_handler_of_another_stores_subscription_of_that_name_waits(nod
         async with shoal.connect(node.url, timeout_ms=2_000) as store:
             with pytest.raises(EventsNeeded):
                 await store.streams.delete("order")
+
+
+async def test_a_stream_that_is_too_long_to_count_is_held_only_by_those_that_select_its_events(monkeypatch):
+    monkeypatch.setattr(needed_events, "COUNTING_MS", 0)
+    monkeypatch.setattr(needed_events, "SCAN_LIMIT", 2)
+    monkeypatch.setattr(local_streams, "DELETE_WAIT_MS", 20)
+    store = MemoryStore("main", FakeClock())
+    for number in (4, 9):
+        await store.subscriptions.create("event_payload", {"n": number}, f"of-{number}")
+    await store.streams.append("s", ANY_VERSION, [NewEvent("e", {"n": number}) for number in range(5)])
+    with pytest.raises(EventsNeeded) as caught:
+        await store.streams.delete("s")
+    assert caught.value.subscriptions == ["of-4"]
+    await store.subscriptions.unsubscribe("of-4")
+    await store.streams.delete("s")
 
 
 async def test_a_hold_that_has_run_out_refuses_nothing_and_a_fake_clock_need_not_move():

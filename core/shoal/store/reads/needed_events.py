@@ -24,7 +24,7 @@ from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.rows import POSITION, VERSION, Row
 from shoal.store.common.ports import Bounds
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.reads.retention_holds import backlogs
+from shoal.store.reads.retention_holds import SCAN_LIMIT, backlogs
 
 PAGE: Final = Bounds(0, 0, "forward", 500, 256 * 1024)
 COUNTING_MS: Final = 2_000
@@ -58,6 +58,11 @@ class Needed:
         delivery = self._delivery_of(self.state.name)
         return max(self.state.checkpoint, 0 if delivery is None else delivery.settled_through)
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether the subscription has needed none of the events that were offered."""
+        return not (self._undecided or self.loss.events)
+
     def offer(self, rows: Iterable[Row]) -> None:
         """Take the stream's next rows."""
         reached = self.reached
@@ -83,9 +88,8 @@ class Needed:
 
     def outstanding(self) -> Iterator[tuple[int, bool]]:
         """Yield the version of each undecided event that a removal would lose now, and whether it is parked."""
-        if self._undecided:
-            needed = self._needed(self._undecided, self._handed_out())
-            yield from ((version, position in self.parked) for position, version in needed)
+        for position, version in self._needed(self._undecided, self._handed_out()):
+            yield version, position in self.parked
 
     def _handed_out(self) -> set[int]:
         delivery = self._delivery_of(self.state.name)
@@ -119,11 +123,12 @@ async def count_needed(
     stream_id: str,
     first: int,
     end: int,
-    before_more: Callable[[], object] = object,
+    before_more: Callable[[], None] | None = None,
 ) -> None:
     """Offer the versions from `first` to `end - 1` to each of `counts`. Only those that one may need are read.
 
-    `before_more` is called between two pages, and may raise to end the count.
+    With `before_more`, the search for those that need anything has no time limit. That function is called between two
+    steps instead, and may raise to end the count.
     """
     read = context.read_applied
     queries = context.queries
@@ -146,22 +151,33 @@ async def count_needed(
                     each.parked.update(await read(queries.parked_among, each.state.name, positions))
                 each.offer(rows)
                 await asyncio.sleep(0)
-            if (at := rows[-1][VERSION] + 1) < end:
+            if (at := rows[-1][VERSION] + 1) < end and before_more is not None:
                 before_more()
     if at < end:
-        await _estimate(context, counts, stream_id, at, end)
+        await _estimate(context, counts, stream_id, at, end, before_more)
 
 
 async def _estimate(
-    context: StoreContext, counts: Sequence[Needed], stream_id: str, first: int, end: int
+    context: StoreContext,
+    counts: Sequence[Needed],
+    stream_id: str,
+    first: int,
+    end: int,
+    before_more: Callable[[], None] | None,
 ) -> None:
     """Count all these versions as needed, unless a subscription has passed them or selects other types or tags."""
     read = context.read_applied
     queries = context.queries
     behind = {each.state.name for each in counts}
     with suppress(TimeoutError, Timeout, DatabaseCorrupt):
-        async with asyncio.timeout(COUNTING_MS / 1_000):
-            behind = {each.subscription for each in await backlogs(context, stream_id, first, end)}
+        async with asyncio.timeout(COUNTING_MS / 1_000 if before_more is None else None):
+            found = set[str]()
+            for low in range(first, end, SCAN_LIMIT):
+                step = await backlogs(context, stream_id, low, min(end, low + SCAN_LIMIT))
+                found.update(each.subscription for each in step)
+                if before_more is not None:
+                    before_more()
+            behind = found
     parked = await read(queries.parked_between, stream_id, first, end)
     for each in counts:
         each.loss.add_parked(parked.get(each.state.name, 0))

@@ -91,13 +91,14 @@ class DeleteWait:
         """Return why the delete must not follow the commands that are `ahead` of it in its log entry, or None."""
         rows = [*_proposed_rows(ahead, self._command)]
         others = (each for each in counts.values() if each.state.name != self._handler_of)
-        selecting = [each for each in others if any(map(each.selector.matches, rows))]
+        selecting = [each for each in others if rows and any(map(each.selector.matches, rows))]
         if not (holders := {*self._holders(counts), *selecting}):
             return None
         return self._refusal(holders) if self.is_over else Outdated()
 
     def _holders(self, counts: Counts) -> list[Needed]:
-        return [each for each in counts.values() if self._needs_undecided(each) or self._needs_counted(each)]
+        behind = (each for each in counts.values() if not each.is_empty)
+        return [each for each in behind if self._needs_undecided(each) or self._needs_counted(each)]
 
     def _needs_undecided(self, count: Needed) -> bool:
         name = count.state.name
