@@ -47,7 +47,7 @@ from shoal.store.pipeline.command_queue import SWEEP_MS, CommandQueue, unknown_o
 from shoal.store.pipeline.condition_search import Conditions, look_up
 from shoal.store.pipeline.decider import Decidable, Decider, committed_entry, size_of
 from shoal.store.pipeline.forwarding import Forwarding, FromFollowers, Refused
-from shoal.store.pipeline.lanes import Lanes, Pending
+from shoal.store.pipeline.lanes import Guard, Lanes, Pending
 from shoal.store.pipeline.linger import Linger
 from shoal.store.pipeline.proposal import InFlight, make_proposal, needs_space, storable
 
@@ -194,6 +194,7 @@ class Sequencer:
         lane_limit: int = LANE_LIMIT,
         timeout_ms: int = STORE_MS,
         as_of: int | None = None,
+        guard: Guard | None = None,
     ) -> asyncio.Future[Any]:
         """Queue a command, and return a future for its result. Raises TooBusy, ShuttingDown, NotFound, DiskFull."""
         if self._closing:
@@ -207,7 +208,14 @@ class Sequencer:
         future: asyncio.Future[Any] = self.loop.create_future()
         deadline_ms = self._clock.monotonic_ms() + timeout_ms
         pending = Pending(
-            command, size, deadline_ms, future, lane, is_total=timeout_ms != STORE_MS, as_of=as_of
+            command,
+            size,
+            deadline_ms,
+            future,
+            lane,
+            is_total=timeout_ms != STORE_MS,
+            as_of=as_of,
+            guard=guard,
         )
         self._queue.put(pending, lane_limit)
         self._keep_sweeping()
@@ -319,19 +327,21 @@ class Sequencer:
             self.decider.flush()
 
     def _propose(self, batch: list[Pending], *, use_reserve: bool) -> None:
-        proposal = make_proposal(batch, self.decider, self._clock, self._event_time)
+        is_damaged = self._is_damaged()
+        proposal = make_proposal(batch, self.decider, self._clock, self._event_time, is_damaged=is_damaged)
         try:
             payload = encode(proposal)
             # A damaged node also reads the streams' heads that it has in memory, to learn whether their rows in SQLite
             # can still be written to.
-            needs = self.decider.needs(proposal.commands, all_heads=self._is_damaged())
+            needs = self.decider.needs(proposal.commands, all_heads=is_damaged)
         except Exception:  # noqa: BLE001 - a defect; `storable` finds the command that caused it
             self._propose_storable(batch, use_reserve=use_reserve)
             return
         # A forwarded command needs no result here. The follower that sent it computes the result when it applies the
         # entry.
         futures = [p.future if p.origin is None else None for p in batch]
-        entry = Decidable(proposal, len(payload), futures, [p.checked for p in batch])
+        added = [None] * (len(proposal.commands) - len(batch))
+        entry = Decidable(proposal, len(payload), [*futures, *added], [*(p.checked for p in batch), *added])
         in_flight = self._in_flight = InFlight(entry, batch, own=True, fetched=None if needs else {})
         in_flight.began_ms = self._clock.monotonic_ms()
         propose = partial(

@@ -11,7 +11,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -24,7 +24,7 @@ from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.rows import POSITION, VERSION, Row
 from shoal.store.common.ports import Bounds
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.reads.retention_holds import backlogs
+from shoal.store.reads.retention_holds import SCAN_LIMIT, backlogs
 
 PAGE: Final = Bounds(0, 0, "forward", 500, 256 * 1024)
 COUNTING_MS: Final = 2_000
@@ -58,11 +58,20 @@ class Needed:
         delivery = self._delivery_of(self.state.name)
         return max(self.state.checkpoint, 0 if delivery is None else delivery.settled_through)
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether the subscription has needed none of the events that were offered."""
+        return not (self._undecided or self.loss.events)
+
     def offer(self, rows: Iterable[Row]) -> None:
         """Take the stream's next rows."""
         reached = self.reached
-        unsettled = (row for row in rows if row[POSITION] > reached or row[POSITION] in self.parked)
-        self._undecided += [(row[POSITION], row[VERSION]) for row in unsettled if selects(self.selector, row)]
+        # An event stays parked even if a new selector no longer selects it.
+        self._undecided += [
+            (row[POSITION], row[VERSION])
+            for row in rows
+            if row[POSITION] in self.parked or (row[POSITION] > reached and selects(self.selector, row))
+        ]
         if len(self._undecided) > UNDECIDED_EVENTS:
             self._undecided[UNDECIDED_EVENTS:] = self._decide(self._undecided[UNDECIDED_EVENTS:])
 
@@ -77,29 +86,50 @@ class Needed:
                 delivery.note_removal(position, partial(report, loss) if position in handed_out else None)
         return self.loss
 
+    def outstanding(self) -> Iterator[tuple[int, bool]]:
+        """Yield the version of each undecided event that a removal would lose now, and whether it is parked."""
+        for position, version in self._needed(self._undecided, self._handed_out()):
+            yield version, position in self.parked
+
+    def _handed_out(self) -> set[int]:
+        delivery = self._delivery_of(self.state.name)
+        return set() if delivery is None else delivery.handed_out()
+
+    def _needed(self, events: Sequence[tuple[int, int]], handed_out: set[int]) -> Iterator[tuple[int, int]]:
+        reached = self.reached
+        settled = {*self.state.settled}
+        for position, version in events:
+            is_due = position > reached and position not in settled
+            if position not in handed_out and (is_due or position in self.parked):
+                yield position, version
+
     def _decide(self, events: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
         """Add the needed ones among `events` to the loss, and return those that are handed out."""
         if not events:
             return []
-        delivery = self._delivery_of(self.state.name)
-        reached = self.reached
-        settled = {*self.state.settled}
-        handed_out = set() if delivery is None else delivery.handed_out()
-        for position, version in events:
-            if position in handed_out:
-                continue
+        handed_out = self._handed_out()
+        for position, version in self._needed(events, handed_out):
             if position in self.parked:
                 self.parked.remove(position)
                 self.loss.add_parked(1)
-            elif position > reached and position not in settled:
+            else:
                 self.loss.add_versions(version, version)
         return [each for each in events if each[0] in handed_out]
 
 
 async def count_needed(
-    context: StoreContext, counts: Sequence[Needed], stream_id: str, first: int, end: int
+    context: StoreContext,
+    counts: Sequence[Needed],
+    stream_id: str,
+    first: int,
+    end: int,
+    before_more: Callable[[], None] | None = None,
 ) -> None:
-    """Offer the versions from `first` to `end - 1` to each of `counts`. Only those that one may need are read."""
+    """Offer the versions from `first` to `end - 1` to each of `counts`. Only those that one may need are read.
+
+    With `before_more`, the search for those that need anything has no time limit. That function is called between two
+    steps instead, and may raise to end the count.
+    """
     read = context.read_applied
     queries = context.queries
     deadline_ms = context.now_ms() + COUNTING_MS
@@ -121,21 +151,33 @@ async def count_needed(
                     each.parked.update(await read(queries.parked_among, each.state.name, positions))
                 each.offer(rows)
                 await asyncio.sleep(0)
-            at = rows[-1][VERSION] + 1
+            if (at := rows[-1][VERSION] + 1) < end and before_more is not None:
+                before_more()
     if at < end:
-        await _estimate(context, counts, stream_id, at, end)
+        await _estimate(context, counts, stream_id, at, end, before_more)
 
 
 async def _estimate(
-    context: StoreContext, counts: Sequence[Needed], stream_id: str, first: int, end: int
+    context: StoreContext,
+    counts: Sequence[Needed],
+    stream_id: str,
+    first: int,
+    end: int,
+    before_more: Callable[[], None] | None,
 ) -> None:
     """Count all these versions as needed, unless a subscription has passed them or selects other types or tags."""
     read = context.read_applied
     queries = context.queries
     behind = {each.state.name for each in counts}
     with suppress(TimeoutError, Timeout, DatabaseCorrupt):
-        async with asyncio.timeout(COUNTING_MS / 1_000):
-            behind = {each.subscription for each in await backlogs(context, stream_id, first, end)}
+        async with asyncio.timeout(COUNTING_MS / 1_000 if before_more is None else None):
+            found = set[str]()
+            for low in range(first, end, SCAN_LIMIT):
+                step = await backlogs(context, stream_id, low, min(end, low + SCAN_LIMIT))
+                found.update(each.subscription for each in step)
+                if before_more is not None:
+                    before_more()
+            behind = found
     parked = await read(queries.parked_between, stream_id, first, end)
     for each in counts:
         each.loss.add_parked(parked.get(each.state.name, 0))
