@@ -314,7 +314,7 @@ async def test_retention_passes_over_a_damaged_stream(data, in_snapshot):
             "all",
             0,
         )
-        assert await store.retention._remove_surplus(force=False) == 290
+        await store.retention.enforce()
         assert len(await store.streams.read("b", allow_removed=True)) == 10
 
 

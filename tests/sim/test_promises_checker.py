@@ -51,7 +51,7 @@ def wait(outcome: object = None) -> Step:
     return "wait", outcome, {"position": 2, "stream": None}
 
 
-DELETE: Step = ("delete", None, {"stream": "a"})
+DELETE: Step = ("delete", None, {"stream": "a", "force": True})
 LEAVE: Step = ("leave", None, {"consumer": "x"})
 REPLAY: Step = ("replay", 2, {"event": None})
 BOTH = [*processed(A0), *processed(A1)]
@@ -101,6 +101,16 @@ def broken(history: History) -> set[str]:
         ("parked", [pull(A0), answer("park", A0), REPLAY, *processed(A0, 2), at_rest(A1)]),
         ("skipped", [*processed(A0), at_rest()]),
         ("protection", [scavenge(1, force=False), lost(1)]),
+        ("protection", [pull(A0), answer("park", A0), scavenge(1, force=False), lost(1)]),
+        ("protection", [("delete", None, {"stream": "a", "force": False}), lost(2)]),
+        (
+            "protection",
+            [
+                *BOTH,
+                ("hold", None, {"holder": "projection", "stream": None, "after": 0}),
+                scavenge(1, force=False),
+            ],
+        ),
         ("kept", [*processed(A0), scavenge(0, force=False)]),
         ("loss", [pull(A0), DELETE, LEAVE, lost(1)]),
         ("loss", [pull(A0), DELETE, LEAVE, ("losses", [], {"given_back": True}), lost(2)]),

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.promises.apart import apart
 from tests.support.promises.mutants import MUTANTS, broken_by
-from tests.support.promises.search import APPENDED, QUICK, Report, search
+from tests.support.promises.search import APPENDED, QUICK, REMOVALS, Report, search
 from tests.support.promises.world import DELAY_MS, Setting
 
 PARKED = (*APPENDED, "pull: x 1", "park: x")
@@ -24,7 +24,7 @@ def _require_kept(report: Report, least_states: int) -> None:
 @pytest.mark.parametrize("name", QUICK)
 def test_one_disturbance_at_any_moment_keeps_the_promises(name: str) -> None:
     setting, kinds, start = QUICK[name]
-    _require_kept(apart(search, setting, 1, kinds, start=start), 25)
+    _require_kept(apart(search, setting, 1, kinds, start=start), 25 if kinds != REMOVALS else 4)
 
 
 @pytest.mark.slow
@@ -64,6 +64,12 @@ def test_events_that_have_waited_too_long_are_lost_with_a_record() -> None:
     setting = Setting(events="aaba", hold_ms=DELAY_MS // 2, tiny=True)
     start = ("append", "append", "pull: x 1", "timeout")
     _require_kept(apart(search, setting, 1, ("scavenge", "retention"), start=start), 40)
+
+
+@pytest.mark.slow
+def test_projections_and_snapshots_keep_their_events_in_all_sequences() -> None:
+    kinds = ("save", "report", "scavenge", "retention", "force")
+    _require_kept(apart(search, Setting(events="aaa"), 3, kinds, start=("append",), most_states=1_500), 1_000)
 
 
 @pytest.mark.slow

@@ -45,7 +45,7 @@ async def shorten_in_every_way(store: Store) -> None:
     await save("program", 1, "own", {"$kind": "Order"})
     await save("program", 2, "aggregate")
     for name in _ALL:
-        await store.streams.scavenge(name, keep_versions=2, require_snapshot=False)
+        await store.streams.scavenge(name, keep_versions=2, require_snapshot=False, force=True)
 
 
 async def beginnings(store: Store, selection: EventFilter) -> dict[str, tuple[int, Any]]:

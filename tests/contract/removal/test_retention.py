@@ -8,8 +8,7 @@ import re
 import pytest
 
 from shoal.errors import InvalidRequest, NotFound
-from shoal.model.machine import retention_policies
-from shoal.types import NO_STREAM, BuiltInPolicy, NewEvent, RetentionPolicy
+from shoal.types import ANY_VERSION, NO_STREAM, BuiltInPolicy, NewEvent, RetentionPolicy
 
 
 async def test_setting_a_policy_reports_what_it_will_remove(store):
@@ -31,11 +30,12 @@ async def test_max_count_stops_at_a_recent_snapshot_and_max_bytes_does_not(store
     assert (await store.retention.set("s", max_count=4, max_bytes=1)).events > 3
 
 
-async def test_a_snapshot_that_is_far_behind_keeps_no_events(store, monkeypatch):
-    monkeypatch.setattr(retention_policies, "KEPT_AFTER_SNAPSHOT", 6)
-    await store.streams.append("s", NO_STREAM, [NewEvent("e", n) for n in range(10)])
+@pytest.mark.slow
+async def test_a_snapshot_keeps_the_later_events_however_many_they_are(store):
+    for _ in range(11):
+        await store.streams.append("s", ANY_VERSION, [NewEvent("e", n) for n in range(1_000)])
     await store.snapshots.save("s", 2, {})
-    assert (await store.retention.set("s", max_count=4)).events == 6
+    assert (await store.retention.set("s", max_count=4)).events == 3
 
 
 async def test_a_policy_is_replaced_and_removed_by_its_name(store):

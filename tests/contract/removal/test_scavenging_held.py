@@ -59,7 +59,7 @@ async def test_what_is_removed_by_force_is_recorded(store):
         ("tags", {"all": ["n4", "n9"]}, 9),
         ("event_pattern", "s*", 0),
         ("event_pattern", "t*", 9),
-        ("event_payload", {"n": 1}, 0),
+        ("event_payload", {"n": 1}, 1),
         ("stream", "other", 9),
         ("all", None, 0),
     ],
@@ -112,5 +112,5 @@ async def test_the_removal_of_a_parked_event_is_logged(store, caplog):
     first, *others = await store.subscriptions.pull("mail", 10)
     await store.subscriptions.nack("mail", [first.lease], "park")
     await store.subscriptions.ack_leases("mail", [event.lease for event in others])
-    assert (await cut(store)).first_version == 9
+    assert (await cut(store, force=True)).first_version == 9
     assert "subscription 'mail' loses 1 parked events" in caplog.text

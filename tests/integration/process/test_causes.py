@@ -33,8 +33,10 @@ async def test_each_subscription_is_one_finding_however_many_streams_and_policie
         await store.retention.set(pattern, max_count=1)
     stalled = Finding("subscription-stalled", "warning", "it hangs", "restart it", "mail").in_store("main")
     bills, mail = one_per_cause([*store.retention.findings(), stalled])
-    assert bills.what.endswith("'bills' (likewise in 11 more streams)")
-    assert (mail.kind, mail.remedy) == (stalled.kind, stalled.remedy)
+    assert bills.what.endswith("'bills' has not processed them (likewise in 11 more streams)")
+    assert mail.kind == stalled.kind
+    assert mail.remedy.startswith("restart it. ")
+    assert mail.remedy.endswith("`shoal subscription delete mail`")
     assert mail.what.startswith("it hangs; old events")
 
 

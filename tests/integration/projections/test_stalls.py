@@ -257,23 +257,23 @@ async def test_the_node_writes_once_a_minute_while_the_tables_move_and_otherwise
         assert decider.applied_index - before - len(stored) <= 4
 
 
-@pytest.mark.parametrize("holds", [False, True])
-async def test_no_loss_is_recorded_and_retention_waits_only_on_request(site, holds):
+@pytest.mark.parametrize("has_limit", [False, True])
+async def test_retention_waits_for_a_dead_follower_unless_it_was_given_a_limit(site, has_limit):
     store = site.store
     async with site.following(ledger()):
         pass
-    if holds:
+    if has_limit:
         await store.subscriptions.update(NAME, retention_hold_max_ms=10 * MINUTE_MS)
     await book(store, count=3)
     await book(store, "account-bob")
     await store.streams.delete("account-bob")
     await shorten(store, "account-ada")
-    assert len(await store.streams.read("account-ada", allow_removed=True)) == (3 if holds else 1)
-    assert ((await store.subscriptions.stats(NAME)).holds_after is not None) == holds
+    assert len(await store.streams.read("account-ada")) == 3
+    assert (await store.subscriptions.stats(NAME)).holds_after == 0
     site.clock.advance(11 * MINUTE_MS)
     await book(store)
     await shorten(store, "account-ada")
-    assert len(await store.streams.read("account-ada", allow_removed=True)) == 1
+    assert len(await store.streams.read("account-ada", allow_removed=True)) == (1 if has_limit else 4)
     assert not await store.streams.exists("$retention")
 
 
@@ -374,3 +374,13 @@ async def test_a_report_to_any_member_reaches_the_next_leader(tmp_path, monkeypa
             )
 
         await eventually(health, containing(b"projection ledger has made no progress"))
+
+
+async def test_events_can_go_as_soon_as_the_follower_has_reported_them(site):
+    async with site.following(ledger()):
+        for _ in range(2):  # The second report comes within the minute in which the subscription rests.
+            await book(site.store, count=3)
+            await site.settle()
+        assert await site.checkpoint() < 6
+        await shorten(site.store, "account-ada")
+    assert len(await site.store.streams.read("account-ada", allow_removed=True)) == 1

@@ -225,7 +225,7 @@ async def test_a_restart_does_not_excuse_a_policy_that_removes_nothing(
     async def remove_nothing(*_: object, **__: object) -> int:
         return 0
 
-    monkeypatch.setattr(retention.LocalRetention, "_remove_surplus", remove_nothing)
+    monkeypatch.setattr(retention.LocalRetention, "enforce", remove_nothing)
     board = SteadyBoard(tmp_path)
     async with board.running() as node:
         await shoal(node, "retention", "set", "*", "--max-count", "10")

@@ -234,7 +234,7 @@ async def test_appends_wait_in_their_order_for_the_next_look_while_removals_pass
 
 async def fill_three_times(directory: Path, shape: str) -> None:
     """Run in a process that sees the small file system."""
-    shapes = {"pictures": (1, 200 * KB, 1, 15 * MIB), "readings": (50, 400, 4, 4 * MIB)}
+    shapes = {"pictures": (1, 200 * KB, 1, 15 * MIB), "readings": (20, 2 * KB, 4, 6 * MIB)}
     streams, size, batch, least_bytes = shapes[shape]
     settings = {"RESERVE": 8 * MIB, "SEGMENT": MIB}
     node = Shoald(

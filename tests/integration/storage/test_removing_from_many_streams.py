@@ -122,7 +122,7 @@ async def test_archives_roll_ups_snapshots_and_subscriptions_protect_each_order_
             await store.streams.scavenge_matching("order-*", **LAST_ONLY)
         assert syncs(node) - before == 1
         for name in names:
-            removed = {held: 0, saved: 1 if by_policy else 2}.get(name, 2)
+            removed = {held: 0, saved: 1}.get(name, 2)
             assert await first_version(store, name) == removed
             if removed:
                 assert [each.version for each in archived(usb, stream_id=name)] == [*range(removed)]

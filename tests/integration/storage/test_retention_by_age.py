@@ -121,7 +121,7 @@ async def test_a_plan_explains_why_old_events_are_kept(tmp_path: Path) -> None:
         clock.advance(2 * DAY_MS)
         covered, held = (await store.retention.set("*", max_age_ms=DAY_MS)).notes
         assert "'covered' stay because its latest snapshot" in covered
-        assert "'held' stay because subscriptions have not processed them: 'mail'" in held
+        assert "'held' stay because subscription 'mail' has not processed them" in held
 
 
 async def test_an_unsynchronised_clock_is_logged_once(

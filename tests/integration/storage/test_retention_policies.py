@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from shoal.errors import DiskFull
 from shoal.model.time.corrections import Correction
 from shoal.model.time.steady_time import STEADY_MS
 from shoal.node.node import Dependencies, Node
@@ -196,21 +195,6 @@ async def test_correcting_the_clock_removes_no_events_that_a_subscription_holds(
         await store.streams.append("s", ANY_VERSION, events(10))
         done = await store.streams.scavenge("s", keep_versions=1, require_snapshot=False)
         assert (done.events, done.held_by) == (0, ["mail"])
-
-
-async def test_on_a_full_disk_held_events_are_removed_last(tmp_path: Path) -> None:
-    async with opened(small(tmp_path)) as node:
-        store = node.store("main")
-        await store.subscriptions.create("stream", "held", "mail")
-        for stream in ("held", "s"):
-            await store.streams.append(stream, ANY_VERSION, events(10))
-        node.sequencer.disk_full = DiskFull("no room")
-        await store.retention.set("*", max_count=1)
-        await until_first(node, 9)
-        await until_first(node, 9, "held")
-    async with opened(small(tmp_path)) as node:  # Restart, to end the simulated full disk.
-        (loss,) = await node.store("main").streams.read("$retention")
-        assert loss.data["stream_id"] == "held"
 
 
 async def test_a_new_policy_reports_what_it_removes_however_quickly_that_goes(tmp_path, monkeypatch):

@@ -56,7 +56,7 @@ async def process_others(store, count):
 # -- events that hold back retention -----------------------------------------------------------------
 
 
-async def test_overtaken_events_are_kept_until_they_are_parked(store, monkeypatch):
+async def test_overtaken_events_are_kept_also_when_they_are_parked(store, monkeypatch):
     monkeypatch.setattr(settlement, "SETTLED_AHEAD", 2)
     await store.subscriptions.update("sub", ordered=False)
     await append(store, "aaa")
@@ -66,6 +66,16 @@ async def test_overtaken_events_are_kept_until_they_are_parked(store, monkeypatc
     assert (stats.checkpoint > 3, stats.holds_after) == (True, 0)
     assert await scavenge(store) == 0
     await store.subscriptions.nack("sub", held[:1], "park")
+    assert await scavenge(store) == 0
+
+
+async def test_parked_events_are_kept_only_for_the_time_limit(store, clock):
+    await store.subscriptions.update("sub", ordered=False)
+    for streams in ("a", "aa"):
+        await append(store, streams)
+        await store.subscriptions.nack("sub", leases(await store.subscriptions.pull("sub")), "park")
+        clock.advance(HOLD_MS * 0.6)
+    await process_others(store, 1)
     assert await scavenge(store) == 1
     assert await records(store) == [Loss("sub", "a", 0, -1, parked=1, events=1)]
 
@@ -74,7 +84,7 @@ async def test_overtaken_events_are_kept_until_they_are_parked(store, monkeypatc
 async def test_replayed_events_are_kept_until_they_are_processed(store, new_leader):
     await append(store, "aaa")
     await store.subscriptions.nack("sub", leases(await store.subscriptions.pull("sub")), "park")
-    assert (await store.subscriptions.stats("sub")).holds_after is None
+    assert (await store.subscriptions.stats("sub")).holds_after == 0
     await store.subscriptions.replay_parked("sub")
     if new_leader:
         store.subscriptions.lead(leading=True)

@@ -76,14 +76,14 @@ async def test_only_needed_events_count_as_lost(store, monkeypatch, how, durabil
     assert await lost(store) == ([] if how == "hard" else [3])
 
 
-async def test_retention_removes_and_records_the_events_behind_a_parked_one(store):
+async def test_retention_keeps_the_events_behind_a_parked_one(store):
     await store.subscriptions.update("sub", ordered=True)
     await append(store, "pppp")
     await store.subscriptions.nack("sub", leases(await store.subscriptions.pull("sub"))[:1], "park")
     await store.retention.set("s", max_count=1)
     await store.retention.enforce()
-    assert await lost(store) == [3]
-    assert (await store.subscriptions.stats("sub")).parked == 1
+    assert await lost(store) == []
+    assert (await store.subscriptions.stats("sub")).parked == 4
 
 
 async def test_refused_repeated_and_concurrent_deletes_count_nothing_twice(store):

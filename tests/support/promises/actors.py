@@ -104,7 +104,7 @@ class Actors:
     async def _remove(self) -> None:
         stream = self._rng.choice(STREAMS)
         if stream in STREAMS[2:] and self._happens(0.5):
-            await self._observer.delete(stream)
+            await self._observer.delete(stream, force=self._happens(0.7))
         else:
             await self._observer.scavenge(stream, self._rng.randint(1, 4), force=self._happens(0.2))
 

@@ -20,6 +20,7 @@ OF_EACH_EVENT: Final = (
     delivery.stays_parked,
     completeness.at_rest,
     completeness.protection,
+    completeness.protection_of_states,
     completeness.caught_up,
     reading.visibility,
 )

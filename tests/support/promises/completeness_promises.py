@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from typing import Final
 
 from tests.support.promises.facts import Facts, Finding, Violation, awaits
 from tests.support.promises.history import NEVER, Call
-from tests.support.promises.lives import Life
-
-DEFAULT_HOLD_MS: Final = 30 * 86_400_000
+from tests.support.promises.lives import Handout, Life
 
 
 def at_rest(facts: Facts, life: Life) -> Iterator[Finding]:
@@ -28,16 +25,45 @@ def at_rest(facts: Facts, life: Life) -> Iterator[Finding]:
 
 
 def protection(facts: Facts, life: Life) -> Iterator[Finding]:
-    """Only a delete or a forced scavenge removes an event that is due, until the hold has expired."""
-    is_forced = any(call.kind == "delete" or call["force"] for call in life.removals)
-    if not life.removals or is_forced or life.may_be_gone < facts.reset:
+    """Only force removes an event that is not finished, unless the subscription's own time limit has passed.
+
+    A delete also takes an event that a consumer has.
+    """
+    if not life.removals or any(call["force"] for call in life.removals) or life.may_be_gone < facts.reset:
         return
-    hold_ms = facts.options.retention_hold_max_ms or DEFAULT_HOLD_MS
-    may_be_released = min(life.may_be_finished, facts.history.after(life.append.began, hold_ms))
-    if life.gone_by < may_be_released and not facts.parking.allows(
-        life.event, life.may_be_gone, life.gone_by
-    ):
-        yield "protection", "is removed without force while it is due", life.removals[-1]
+    may_be_released = life.may_be_finished
+    if (limit_ms := facts.options.retention_hold_max_ms) is not None:
+        may_be_released = min(may_be_released, facts.history.after(life.append.began, limit_ms))
+    may_be_leased = any(
+        each.pull.began < call.ended and call.began < min(each.revoked_by, _given_back_by(each))
+        for call in life.removals
+        if call.kind == "delete"
+        for each in life.handouts
+    )
+    if life.gone_by < may_be_released and not may_be_leased:
+        yield "protection", "is removed without force while it is due or parked", life.removals[-1]
+
+
+def _given_back_by(handout: Handout) -> float:
+    return answer.ended if (answer := handout.did("retry", "park")) else NEVER
+
+
+def protection_of_states(facts: Facts, life: Life) -> Iterator[Finding]:
+    """Only force or a delete removes an event that a projection has not applied, or that follows a class's snapshot."""
+    for call in life.removals:
+        if call.kind == "shorten" and not call["force"] and (holders := _holders(facts, life, call)):
+            yield "protection", f"is removed without force although {holders} need it", call
+
+
+def _holders(facts: Facts, life: Life, call: Call) -> list[str]:
+    """Return the projection and the classes that need an event. No driver lets their calls overlap a removal."""
+    event = life.event
+    earlier = (each for each in facts.history.of("hold") if each.ended < call.began)
+    latest = {each["holder"]: each for each in earlier if each["stream"] in (None, event.stream)}
+    last_gone = max((each.event.position for each in life.earlier if each.gone_by < call.began), default=0)
+    # A snapshot is of no use once an event after it is gone.
+    usable = (each for each in latest.values() if each["stream"] is None or each["after"] >= last_gone)
+    return [each["holder"] for each in usable if each["after"] < event.position]
 
 
 def end_of_protection(facts: Facts) -> Iterator[Violation]:
@@ -50,19 +76,19 @@ def end_of_protection(facts: Facts) -> Iterator[Violation]:
         if (kept := next((life for life in wanted if life.event.version >= call.result), None)) is None:
             continue
         up_to_it = (life for life in facts.lives.values() if life.event.position <= kept.event.position)
-        is_free = call["force"] or all(_is_settled(facts, life, call) for life in up_to_it)
+        is_needed = _holders(facts, kept, call) or not all(
+            _is_settled(facts, life, call) for life in up_to_it
+        )
+        is_free = call["force"] or not is_needed
         if is_free and call.ended < kept.may_be_gone:
             yield Violation("kept", f"{kept.event} stays although nothing protects it", call, kept.event)
 
 
 def _is_settled(facts: Facts, life: Life, call: Call) -> bool:
-    """Return whether the event is durably acknowledged, skipped or parked for the whole of a call."""
-    answers = filter(None, (each.did("ack", "skip", "park") for each in life.handouts))
-    return facts.options.ack_durability == "durable" and any(
-        each.ended < call.began
-        and not (each["action"] == "park" and facts.happens(("replay",), each.began, call.ended))
-        for each in answers
-    )
+    """Return whether the event is durably acknowledged or skipped before a call."""
+    answers = filter(None, (each.did("ack", "skip") for each in life.handouts))
+    settled_by = min([life.discarded_by, *(each.ended for each in answers)])
+    return facts.options.ack_durability == "durable" and settled_by < call.began
 
 
 def losses(facts: Facts) -> Iterator[Violation]:

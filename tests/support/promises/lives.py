@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from shoal.errors import InvalidRequest, LeaseExpired
+from shoal.errors import EventsNeeded, InvalidRequest, LeaseExpired
 from tests.support.promises.history import NEVER, Call, History, Leased, Ref
 
 FINISHING: Final = ("ack", "skip", "through")
@@ -139,6 +139,7 @@ def _add_removals(history: History, life: Life, reads: list[tuple[Call, set[Ref]
     event = life.event
     seen = max([life.append.began, *(call.began for call, events in reads if event in events)])
     calls = [call for call in history.of("delete", "shorten") if call["stream"] == event.stream]
+    calls = [call for call in calls if call.error is not EventsNeeded]
     gone_by = first(call.ended for call in calls if _proves_removal(call, life))
     missed_by = first(
         call.ended

@@ -1,15 +1,23 @@
-"""Deliberate faults in the delivery code. The quick searches must find each of them."""
+"""Deliberate faults in delivery and removal. The quick searches must find each of them."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 from unittest import mock
+
+from msgspec.structs import replace
 
 from shoal.model.delivery.lease_tokens import Lease
 from shoal.model.delivery.lease_validation import LeaseChecks
 from shoal.model.delivery.transitions import Transitions
 from shoal.model.delivery.window import Item
+from shoal.model.machine.subscriptions import SubscriptionState
+from shoal.store.pipeline.context import StoreContext
+from shoal.store.reads import retention_holds, snapshot_holds
+from shoal.store.reads.retention_holds import Backlog, backlogs
+from shoal.store.streams import scavenging
+from shoal.store.streams.streams import LocalStreams
 from shoal.store.subscriptions.parked import ParkedTable
 from shoal.store.subscriptions.waits import Waits
 from tests.support.promises.search import QUICK, search
@@ -18,6 +26,8 @@ _has_replays = Waits._has_replays
 _fail = Transitions.fail
 _begin_wait = Transitions._begin_wait
 _is_valid = LeaseChecks._is_valid
+_cutoff_us = retention_holds._cutoff_us
+_delete_within = LocalStreams.delete_within
 
 
 def _keep_streams_clear(self: ParkedTable, _streams: Iterable[str]) -> None:
@@ -43,12 +53,37 @@ def _take_back_in_silence(self: Transitions, item: Item) -> None:
         _begin_wait(self, item)
 
 
+def _holds_only(applies: Callable[[Backlog], bool]) -> Callable[..., Awaitable[list[Backlog]]]:
+    async def fewer(*arguments: Any) -> list[Backlog]:
+        return [*filter(applies, await backlogs(*arguments))]
+
+    return fewer
+
+
+def _limit_of_30_days(context: StoreContext, state: SubscriptionState) -> int | None:
+    options = replace(state.options, retention_hold_max_ms=30 * 86_400_000)
+    return _cutoff_us(context, replace(state, options=options))
+
+
+async def _delete_at_once(self: LocalStreams, *arguments: Any, **named: Any) -> None:
+    await _delete_within(self, *arguments, **named | {"force": True})
+
+
 MUTANTS: Final = {
     "a stream stays marked as clear of parked events": (ParkedTable, "forget", _keep_streams_clear),
     "a wait ignores replays": (Waits, "_has_replays", _ignore_replays),
     "a nack leaves the stream's later events leased": (Transitions, "fail", _fail_alone),
     "a former leader's lease outlasts a redelivery": (LeaseChecks, "_is_valid", _accept_former_leases),
     "a removed event is given back without a record": (Transitions, "_begin_wait", _take_back_in_silence),
+    "a parked event is not held": (scavenging, "backlogs", _holds_only(lambda each: not each.is_parked)),
+    "a projection holds nothing": (
+        scavenging,
+        "backlogs",
+        _holds_only(lambda each: not each.state.is_projection),
+    ),
+    "a hold ends after 30 days": (retention_holds, "_cutoff_us", _limit_of_30_days),
+    "only the latest snapshot of all holds events": (snapshot_holds, "class_of", lambda _: "any"),
+    "a delete does not wait": (LocalStreams, "delete_within", _delete_at_once),
 }
 
 

@@ -12,12 +12,15 @@ from msgspec.structs import asdict
 from shoal.errors import (
     ConditionFailed,
     EventParked,
+    EventsNeeded,
     InvalidRequest,
     LeaseExpired,
     NoQuorum,
     StreamNotFound,
     Timeout,
 )
+from shoal.model.reads.selection import Selection
+from shoal.store.common.projection_reports import ProjectionReport
 from shoal.store.local import LocalStore
 from shoal.types import (
     ANY_VERSION,
@@ -86,10 +89,24 @@ class Observer:
     def _event_id(self) -> str:
         return f"event-{next(self._numbers)}"
 
-    async def delete(self, stream: str) -> None:
+    async def delete(self, stream: str, *, force: bool) -> None:
         """Delete a stream softly, so that its versions continue."""
-        with self.history.record("delete", stream=stream):
-            await self.store.streams.delete(stream)
+        with self.history.record("delete", EventsNeeded, stream=stream, force=force):
+            await self.store.streams.delete(stream, force=force)
+
+    async def save(self, stream: str, kind: str) -> None:
+        """Save a snapshot of the stream's last event, as a class does."""
+        if events := await self.read(stream):
+            with self.history.record(
+                "hold", holder=kind.partition("/")[0], stream=stream, after=events[-1].position
+            ):
+                await self.store.snapshots.save(stream, events[-1].version, {}, {"$kind": kind})
+
+    async def report(self) -> None:
+        """Report that a followed projection has applied all events so far."""
+        with self.history.record("hold", holder="projection", stream=None, after=self.head):
+            report = ProjectionReport(Selection(types=(TYPE,)), 1, self.head, is_new=True)
+            await self.store._report_projection("followed", report, "")
 
     async def scavenge(self, stream: str, keep: int, *, force: bool) -> None:
         """Shorten a stream to `keep` events. The result is the first version that remains."""

@@ -16,7 +16,7 @@ from typing import Final
 from tests.support.promises.checker import violations
 from tests.support.promises.thresholds import patched
 from tests.support.promises.traces import explain
-from tests.support.promises.world import DISTURBANCES, Setting, World
+from tests.support.promises.world import DISTURBANCES, STATE_DISTURBANCES, Setting, World
 from tests.support.simulation.sim_loop import SimLoop
 
 TINY: Final = {
@@ -27,8 +27,17 @@ TINY: Final = {
 Path = tuple[str, ...]
 
 APPENDED: Final = ("append",) * 3
+REMOVALS: Final = ("scavenge", "retention", "delete")
 QUICK: Final[dict[str, tuple[Setting, tuple[str, ...], Path]]] = {
-    "removal": (Setting(), ("delete", "force"), APPENDED),
+    "removal": (Setting(), ("delete", "forced delete", "force"), APPENDED),
+    "parked": (Setting(events="aa"), REMOVALS, ("append", "append", "pull: x 1", "park: x")),
+    "absence": (Setting(events="aa"), REMOVALS, ("append", "append", "season")),
+    "projection": (Setting(events="aaa"), REMOVALS, ("append", "report", "append", "append")),
+    "classes": (
+        Setting(events="aaa"),
+        REMOVALS,
+        ("append", "save: A/1()", "append", "save: B/1()", "append"),
+    ),
     "replay": (Setting(), ("retry", "park", "scavenge"), (*APPENDED, "pull: x 3", "park last: x", "replay")),
     "handover": (Setting("xy", "aa"), ("retry", "timeout", "failover"), ("append", "append", "pull: x 2")),
 }
@@ -65,7 +74,7 @@ def search(
                 path = queue.popleft()
                 for step in _run(setting, path, seen, report):
                     kind = step.partition(":")[0]
-                    if kind not in DISTURBANCES:
+                    if kind not in (*DISTURBANCES, *STATE_DISTURBANCES):
                         queue.append((*path, step))
                     elif kind in kinds and used < disturbances:
                         paths[used + 1].append((*path, step))

@@ -13,7 +13,7 @@ from shoal.errors import NoQuorum
 from shoal.model.machine.commands import Settle
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
-from shoal.types import SubscriptionOptions
+from shoal.types import ANY_VERSION, NewEvent, SubscriptionOptions
 from tests.support.promises.history import History, Leased, Ref
 from tests.support.promises.lives import FINISHING
 from tests.support.promises.observer import NAME, Action, Observer
@@ -23,9 +23,12 @@ from tests.support.promises.shapes import shape
 DISTURBANCES: Final = (
     *("retry", "park", "park last", "skip", "through", "extend", "leave", "timeout", "pull more"),
     *("replay", "replay one", "discard", "discard one", "reset"),
-    *("delete", "scavenge", "force", "retention", "failover", "failed write"),
+    *("delete", "forced delete", "scavenge", "force", "retention", "failover", "failed write"),
 )
 """The steps of which a search takes only a few. Appends, pulls and acknowledgements are always allowed."""
+STATE_DISTURBANCES: Final = ("save", "report", "season")
+"""These concern only removals, so a search takes them only if it names them."""
+SEASON_MS: Final = 100 * 86_400_000
 ANSWERS: Final[tuple[Action, ...]] = ("ack", "retry", "park", "skip")
 DELAY_MS: Final = 1_000
 """The length of the timeout of a lease, of the pause before a retry, and of the delay of a lazy acknowledgement."""
@@ -118,7 +121,13 @@ class World:
     def _steps_of_operator(self) -> dict[str, Step]:
         observer = self._observer
         stream = self._setting.events[0]
-        steps: dict[str, Step] = {"delete": partial(observer.delete, stream)}
+        steps: dict[str, Step] = {
+            "delete": partial(observer.delete, stream, force=False),
+            "forced delete": partial(observer.delete, stream, force=True),
+            "report": observer.report,
+            "season": self._let_a_season_pass,
+            **{f"save: {kind}": partial(observer.save, stream, kind) for kind in ("A/1()", "B/1()")},
+        }
         if self._setting.events[: self._appended].count(stream) > 1:
             steps["scavenge"] = partial(observer.scavenge, stream, 1, force=False)
             steps["force"] = partial(observer.scavenge, stream, 1, force=True)
@@ -159,6 +168,7 @@ class World:
             await subscriptions.parked(NAME),
         ]
         own = [self._appended, self._hands, self._fails_write, self._stories()]
+        own += [[each.given for each in self.history.of("hold")], len(self.history.of("season"))]
         if self._setting.hold_ms is not None:  # Only then does the age of an event matter.
             events = await self._store.streams.read_all(allow_removed=True)
             own.append([self._clock.epoch_ms(), *(each.epoch_us for each in events)])
@@ -224,6 +234,15 @@ class World:
         with self.history.record("timeout"):
             self._clock.advance(DELAY_MS)
             await _until_idle()
+
+    async def _let_a_season_pass(self) -> None:
+        with self.history.record("season"):
+            for _ in range(
+                2
+            ):  # A clock is trusted after a day, and time counts only while the store records some.
+                self._clock.advance(SEASON_MS // 2)
+                await self._store.streams.append("seasons", ANY_VERSION, [NewEvent("passed", {})])
+                await _until_idle()
 
     async def _reset(self) -> None:
         await self._observer.reset()

@@ -20,16 +20,10 @@ from shoal.types import (
     RetentionPlan,
     RetentionPolicy,
     RollUpPolicy,
-    Snapshot,
 )
 
 POLICIES_MAX: Final = 100
 """The maximum number of policies in one store."""
-KEPT_AFTER_SNAPSHOT: Final = 10_000
-"""Retention does not remove the events after a stream's latest snapshot, if there are at most this many.
-
-If there are more, retention ignores the snapshot. Otherwise an outdated snapshot could make the disk fill up.
-"""
 
 DAY_MS: Final = 86_400_000
 
@@ -223,18 +217,6 @@ def with_conflicts(plan: RetentionPlan, policies: Sequence[RetentionPolicy]) -> 
         overruled_by=[other.name for other in policies if overrules(other, policy)],
         built_in=policy.built_in,
     )
-
-
-def end_limited_by_snapshot(latest: Snapshot | None, first: int, end: int, last: int) -> int:
-    """Return the first version that retention must keep, in a stream whose versions run from `first` to `last`.
-
-    The policy alone would keep the events from version `end`. The events after the snapshot `latest` are kept too,
-    because aggregation needs them. The snapshot is ignored if more than `KEPT_AFTER_SNAPSHOT` events follow it, or if
-    some of those events are already removed.
-    """
-    if latest is None or latest.version + 1 < first or last - latest.version > KEPT_AFTER_SNAPSHOT:
-        return end
-    return min(end, latest.version + 1)
 
 
 def with_policy(

@@ -572,6 +572,9 @@ class Queries(Protocol):
     def starts(self, connection: Any, firsts: Sequence[FirstEvent], max_bytes: int) -> list[Start]:
         """Return where each stream begins. The list ends early with the snapshot that reaches `max_bytes` in total."""
 
+    def latest_snapshots(self, connection: Any, stream_id: str, low: int) -> list[Snapshot]:
+        """Return the latest usable snapshot with each metadata from version `low` on, oldest first and without data."""
+
     def covering_snapshot(self, connection: Any, stream_id: str, last: int) -> Snapshot | None:
         """Return the latest snapshot at or before stream version `last`, or None.
 

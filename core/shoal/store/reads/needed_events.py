@@ -22,11 +22,9 @@ from shoal.model.delivery.losses import Loss
 from shoal.model.delivery.selectors import compile_selector, selects
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.rows import POSITION, VERSION, Row
-from shoal.store.common.ports import Bounds
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.reads.retention_holds import SCAN_LIMIT, backlogs
+from shoal.store.reads.retention_holds import PAGE, SCAN_LIMIT, backlogs
 
-PAGE: Final = Bounds(0, 0, "forward", 500, 256 * 1024)
 COUNTING_MS: Final = 2_000
 """How long a removal may wait for the exact count. The rest is estimated."""
 UNDECIDED_EVENTS: Final = 1_000

@@ -21,7 +21,7 @@ from shoal.store.common.ports import NearLimit
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.retention_holds import SCAN_LIMIT
 from shoal.store.reads.snapshot_holds import snapshot_holds
-from shoal.store.streams.removals import expiry_test
+from shoal.store.streams.expiry import expiry_test
 from shoal.store.streams.surplus import due_at, nearly_due_at
 from shoal.types import RetentionPolicy, StreamInfo
 

@@ -39,6 +39,7 @@ from shoal.store.reads.retention_holds import Backlog, backlogs, may_hold
 from shoal.store.reads.stream_reads import live_head
 from shoal.store.series.roll_up_reports import RollUpReports, blocked_note, left_out_note
 from shoal.store.series.rolling_up import try_out
+from shoal.store.streams.expiry import was_behind
 from shoal.store.streams.held_findings import held, held_by_class, held_by_subscription
 from shoal.store.streams.near_limits import MOST_STREAMS, NearLimits
 from shoal.store.streams.streams import LocalStreams
@@ -362,6 +363,9 @@ class Planner:
             )
             if later is not None and later.version < last:
                 event = await self._streams.read_event(stream_id, end, consistency="local")
+                # Such an event expires by itself, only later than its date says.
+                if was_behind(self._context, event.position):
+                    return reasons
                 why = f"they come after version {end}, which is dated {event.clock_time}"
                 remedy = "To remove that event together with the expired events, use `shoal scavenge --before-version`"
                 reasons.append(held(stream_id, "misdated", why, remedy))

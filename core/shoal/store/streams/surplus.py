@@ -15,7 +15,7 @@ from shoal.store.common.ports import Surplus
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.snapshot_holds import snapshot_holds
 from shoal.store.reads.stream_reads import live_head
-from shoal.store.streams.scavenging import first_retained
+from shoal.store.streams.expiry import first_retained
 from shoal.types import RetentionPolicy, StreamInfo
 
 MIN_EVENTS: Final = 1_000
