@@ -207,7 +207,7 @@ async def test_a_wildcard_of_the_wrong_kind_gets_a_warning(tmp_path):
     async with running_node(tmp_path) as node:
         assert "no wildcard" in await shoal(node, f"input set home {url} --topic a --topic 'zigbee2mqtt/*'")
         assert "no wildcard" in await shoal(node, f"input set home {url} --topic '#' --exclude 'bridge*'")
-        assert "no wildcard" not in await shoal(node, f"input set home {url} --topic 'zigbee2mqtt/+'")
+        assert "no wildcard" not in await shoal(node, "input set home --unset exclude")
         assert "no wildcard" in await shoal(node, f"output set live {url} --stream 'home/#'")
         assert "no wildcard" not in await shoal(node, f"output set live {url} --stream 'home/a+b/*'")
 
@@ -249,10 +249,11 @@ async def test_a_node_without_connectors_loads_none_of_their_libraries(tmp_path)
     assert [name for name in loaded if name.startswith(unwanted)] == []
 
 
-async def test_set_keeps_an_omitted_start_for_the_same_destination_and_says_what_it_did(tmp_path):
+async def test_set_keeps_an_omitted_start_and_says_what_it_did(tmp_path):
     address = f"127.0.0.1:{free_port()}"
     async with running_node(tmp_path) as node:
         await node.append("a", "old")
         await shoal(node, f"output set out shoal+http://{address} --from now")
         assert "continues after position 1" in await shoal(node, f"output set out shoal+http://key@{address}")
-        assert "sends all events again" in await shoal(node, f"output set out shoal+http://{address}/other")
+        assert "gets no earlier events" in await shoal(node, f"output set out shoal+http://{address}/other")
+        assert "sends all events again" in await shoal(node, "output set out --from beginning")

@@ -187,11 +187,14 @@ def test_each_kind_of_output_is_added_and_edited(
         {"Name": "central", "Address": typed.format(host), "User": user, "Password or token": "s3cret=="},
     )
     expect(results(page)).to_contain_text("does not work yet")
+    node.call("PUT", path, definition(node, path) | {"retention_hold_max_ms": 172_800_000})
+    expect(card(page, "central")).to_contain_text("Holds eventsfor at most 2 days")
     press(page, "Edit")
     save(page, {"Streams": "home/#"})
     expect(card(page, "central")).to_contain_text("no wildcards + and #")
     found = definition(node, path)
     assert (found["url"], found["start"]) == (saved.format(host), "now")
+    assert found["retention_hold_max_ms"] == 172_800_000
     node.call("DELETE", path)
 
 

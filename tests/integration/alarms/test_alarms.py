@@ -77,7 +77,8 @@ async def test_a_value_alarm_fires_and_ends_once_for_each_stream(node, hook):
     assert [each["subject"] for each in await shown(node, "hot", "past")] == ["oven", "kiln"]
     assert (await node.call("GET", "/v1/alarms")).headers["Shoal-Position"] == "7"
     assert len((await set_alarm(node, "hot", HOT))["past"]) == 2
-    assert (await set_alarm(node, "hot", HOT | {"field": "volts"}))["past"] == []
+    past = await shown(node, "hot", "past")
+    assert (await set_alarm(node, "hot", HOT | {"field": "volts"}))["past"] == past
 
 
 async def test_a_spike_among_many_events_is_not_missed(node, hook):

@@ -122,7 +122,7 @@ async def test_a_heartbeat_removes_no_target(tmp_path):
         assert "(default)" in await alarm(node, f"{beating} --notify default")
         await alarm(node, "set trouble problem --notify none")
         assert "notifies nobody" in await alarm(node, beating)
-        assert "no longer has --notify none" in await alarm(node, "set trouble problem")
+        assert "(default)" in await alarm(node, "set trouble --unset notify")
 
 
 async def test_a_former_default_that_another_alarm_notifies_gets_only_that_alarm(tmp_path):

@@ -40,15 +40,9 @@ async def test_an_owner_mutes_a_sensor_by_its_title_and_is_told_again_afterwards
         )
 
 
-async def test_set_says_what_it_drops_and_times_beyond_the_limits_are_refused(tmp_path):
-    async with webhook() as hook, running_node(tmp_path) as node, shoal.connect(node.url) as store:
-        for _ in range(2):
-            assert "no longer" not in await alarm(
-                node, f"set trouble problem --remind 4h --heartbeat {hook.url}"
-            )
-        said = await alarm(node, "set trouble problem --notify none")
-        assert "no longer has --heartbeat" in said
-        assert "no longer has its reminder (--remind '4 hours')" in said
+async def test_times_beyond_the_limits_are_refused(tmp_path):
+    async with running_node(tmp_path) as node, shoal.connect(node.url) as store:
+        await alarm(node, "set trouble problem --remind 4h")
         assert "at least 10 seconds" in await alarm(node, f"{WARM} --remind 9s", 2)
         assert "at most 30 days" in await alarm(node, "mute trouble --for 31d", 2)
         assert (

@@ -114,3 +114,23 @@ async def test_a_removal_just_before_a_wider_pattern_applies_causes_a_warning(se
     await set_output(server, stream_pattern="m*")
     assert "'meter'" in str((await until_status(server, lag=0))["warnings"])
     assert target.received == [2]
+
+
+async def test_the_time_limit_reaches_the_subscription_and_disturbs_no_progress(server, target):  # noqa: F811
+    async def limit_after(**fields):
+        await set_output(server, **fields)
+        return (await server.call("GET", PROGRESS)).json["retention_hold_max_ms"]
+
+    target.named = {1}
+    await server.append("a", 1, 2)
+    assert await limit_after(retention_hold_max_ms=5_000) == 5_000
+    await until_status(server, lag=0, parked=1)
+    for limit_ms in (9_000, None, 7_000):
+        assert await limit_after(retention_hold_max_ms=limit_ms) == limit_ms
+        await until_status(server, lag=0, parked=1, state="running", transferred=0)
+    # Another pattern makes a new subscription.
+    assert await limit_after(retention_hold_max_ms=7_000, stream_pattern="b") == 7_000
+    assert await limit_after(stream_pattern="b") is None
+    assert target.received == [2]
+    zero = {"url": OTHER, "retention_hold_max_ms": 0}
+    assert (await server.call("PUT", "/v1/outputs/out", zero)).status == 400

@@ -196,7 +196,7 @@ async def test_a_start_among_removed_events_warns_for_any_target_and_a_missing_p
     await site.http.append("meter", 1, 2)
     await keep(site.http, "meter", 1)
     assert await set_by_command(site, centre, "--from", "now", "--prefix", "a/") == ""
-    said = await set_by_command(site, centre)
+    said = await set_by_command(site, centre, "--replace")
     assert "warning: the target may lack events that were removed here, in 'meter'" in said
     assert "without a prefix" in said
     assert "prefix" not in str((await site.http.call("GET", "/v1/outputs/out")).json["status"])
@@ -257,3 +257,9 @@ async def test_a_centre_whose_files_were_rolled_back_is_refilled(site, centre, t
     async with running_node(tmp_path / "copy", address) as node:
         await site.measure(5)
         assert await readings(node) == [1, 2, 3, 4, 5]
+
+
+async def test_a_time_limit_keeps_the_receipts(site, centre):
+    backup = await backed_up_at_4_of_6(site, centre)
+    await site.send_to((await centre.start(backup)).http, retention_hold_max_ms=60_000)
+    assert await readings(centre.http) == [4, 5, 6]

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from datetime import datetime
 from math import isfinite
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import click
 import msgspec
+from click.core import ParameterSource
 
 from shoal.base.amounts import format_duration
 from shoal.base.findings import command
@@ -26,6 +27,7 @@ from shoal.features.alarms.rules import (
 )
 from shoal.features.alarms.views import Sensors
 from shoal_host.arguments.amounts import Duration
+from shoal_host.arguments.changes import Change, change_options, read_change
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.selection import type_option
 from shoal_host.terminal.exits import ERROR, exiting_with, one_line
@@ -50,6 +52,18 @@ _OPTIONS: Final[dict[str, tuple[set[str], set[str]]]] = {
     "problem": (set(), {"warnings", "for", "heartbeat"}),
 }
 """Maps each kind of alarm condition to its required options and its optional options."""
+_CONDITION: Final = (
+    "kind",
+    "stream",
+    "types",
+    "field",
+    "subscription",
+    "above",
+    "below",
+    "equals",
+    "warnings",
+)
+"""The parameters that are given whole."""
 
 
 @click.group()
@@ -71,10 +85,11 @@ def alarm() -> None:
         "shoal alarm set full disk --above 90 --notify https://example.org/hook",
         "shoal alarm set slow lag --subscription mail --above 1000 --for 5m",
         "shoal alarm set down away --for 1m --notify mqtt://broker.example/alarms",
+        "shoal alarm set hot --for 10m --unset remind",
     ),
 )
 @click.argument("name", metavar="NAME", type=NAME)
-@click.argument("kind", metavar="KIND", type=click.Choice(list(_OPTIONS)))
+@click.argument("kind", metavar="[KIND]", required=False, type=click.Choice(list(_OPTIONS)))
 @click.option("--stream", type=NAME, help="A stream, or a pattern with * and ?.")
 @type_option
 @click.option("--field", type=NAME, help="Path to the value in an event's data: a.b or /a/b.")
@@ -111,18 +126,15 @@ def alarm() -> None:
     show_envvar=True,
     help="For `problem`: a URL to request every minute, so that a service such as Healthchecks reports a dead board.",
 )
+@change_options("remind")
 @target_options
 def set_(
-    target: Target,
-    name: str,
-    kind: str,
-    *,
-    notify: tuple[str, ...],
-    remind: int | None,
-    as_json: bool,
-    **options: Any,
+    target: Target, name: str, *, unset: tuple[str, ...], replaces: bool, as_json: bool, **options: Any
 ) -> None:
-    """Create or replace the alarm NAME.
+    """Create the alarm NAME, or change the options that you name.
+
+    An existing alarm keeps --for, --remind, --notify and --heartbeat unless you name them. KIND and the other options
+    are its condition: give that whole, or leave it out to keep it.
 
     KIND says when it fires. `silent`: a --stream gets no event, or none of a --type. `value`: a --field of events is
     --above or --below a number, or --equals a text. `unchanged`: a --field keeps one value --for that long. `disk`: a
@@ -130,32 +142,15 @@ def set_(
     member of the cluster does not respond. `problem`: a node finds a critical problem, as `shoal status` shows them.
 
     A URL to notify is `http(s)://HOST/PATH`, `mqtt(s)://USER:PASSWORD@HOST/TOPIC`, or
-    `smtp(s)://USER:PASSWORD@HOST:PORT?from=ADDRESS&to=ADDRESS`. Without --notify, the alarm uses the default targets
-    of `shoal alarm notify`. Only with --heartbeat does it keep targets of its own.
+    `smtp(s)://USER:PASSWORD@HOST:PORT?from=ADDRESS&to=ADDRESS`. An alarm without --notify uses the default targets
+    of `shoal alarm notify`.
     """
-    # Name the options as `_OPTIONS` does, with None for each that was not given.
-    options["type"] = options.pop("types") or None
-    options["warnings"] = options["warnings"] or None
-    source = click.get_current_context().get_parameter_source("heartbeat")
-    # Only a `problem` alarm takes a heartbeat. SHOAL_HEARTBEAT must not make the command fail for the other kinds.
-    if kind != "problem" and source is click.core.ParameterSource.ENVIRONMENT:
-        options["heartbeat"] = None
-    if "default" in notify and len(notify) > 1:
-        raise click.UsageError("--notify default cannot be combined with other targets")
-    given = {option: value for option, value in options.items() if value is not None}
-    rule = _rule(kind, given, () if "default" in notify else notify)
-    if remind is not None and remind < SHORTEST_REMINDER_MS:
-        raise click.UsageError(f"--remind takes at least {format_duration(SHORTEST_REMINDER_MS)}")
+    change = read_change(options, unset, replaces=replaces)
 
-    async def replace(alarms: RemoteAlarms) -> tuple[Alarm | None, Alarm]:
-        former = await _find(alarms, name)
-        # A heartbeat is usually added to an existing alarm, such as `trouble`, which must not lose its targets by that.
-        targets = tuple(former.notify) if former and rule.heartbeat and not notify else rule.notify
-        return former, await alarms.set(name, msgspec.structs.replace(rule, notify=targets, remind_ms=remind))
+    async def save(alarms: RemoteAlarms) -> Alarm:
+        return await alarms.set(name, _changed_rule(name, await _find(alarms, name), change))
 
-    former, made = _with_alarms(target, replace)
-    for dropped in _dropped(former, made, has_notify=bool(notify)) if former else ():
-        note(one_line(f"{name} no longer has {dropped}, because this command did not repeat it"))
+    made = _with_alarms(target, save)
     if as_json:
         print_json(made)
         return
@@ -169,7 +164,7 @@ def set_(
     if made.heartbeat:
         note(one_line(f"{made.heartbeat} gets a heartbeat every minute: `shoal alarm test` tries it"))
     if made.notify or made.default_targets:
-        note(one_line(f"{name} notifies {_told(made)}"))
+        click.echo(one_line(f"{name} notifies {_told(made)}"))
     else:
         note(f"nobody is notified: {_how_to_notify(target)}")
 
@@ -178,21 +173,56 @@ async def _find(alarms: RemoteAlarms, name: str) -> Alarm | None:
     return next((each for each in (await alarms.list()).alarms if each.name == name), None)
 
 
-def _dropped(former: Alarm, made: Alarm, *, has_notify: bool) -> Iterator[str]:
-    """Yield the settings that the `former` alarm had, and that its replacement `made` lacks."""
-    if former.notify and not (made.notify or has_notify):
-        yield f"--notify {' '.join(former.notify)}"
-    if former.heartbeat and not made.heartbeat:
-        yield f"--heartbeat {former.heartbeat}"
-    if former.remind_ms and not made.remind_ms:
-        yield f"its reminder (--remind '{format_duration(former.remind_ms)}')"
-
-
 def _how_to_notify(target: Target) -> str:
     return f"set default targets with {command(target.store, 'alarm', 'notify', 'URL')}, or use --notify URL"
 
 
-def _rule(kind: str, given: dict[str, Any], notify: tuple[str, ...]) -> AlarmRule:
+def _options_of(shown: Alarm) -> dict[str, Any]:
+    """Return the options that an alarm has. The node knows which secrets the *** in its URLs stand for."""
+    others = {
+        "for": shown.for_ms,
+        "remind": shown.remind_ms,
+        "notify": shown.notify,
+        "heartbeat": shown.heartbeat,
+    }
+    condition: dict[str, Any] = msgspec.to_builtins(shown.condition)
+    return condition | {option: value for option, value in others.items() if value}
+
+
+def _changed_rule(name: str, former: Alarm | None, change: Change) -> AlarmRule:
+    stored = _options_of(former) if former else {}
+    options = change.applied_to(stored, whole=_CONDITION)
+    if former is None and "kind" not in options:
+        raise click.UsageError(f"there is no alarm {name!r} yet: give its KIND, one of {', '.join(_OPTIONS)}")
+    if former and ("kind" not in options or _OPTIONS[options["kind"]][0] - {"for", *options}):
+        condition = {option: value for option, value in stored.items() if option in _CONDITION}
+        words = f"{stored['kind']} {change.as_typed(condition)}".rstrip()
+        raise click.UsageError(
+            one_line(
+                f"give the whole condition, with its KIND and the options that this needs. So far it is: {words}"
+            )
+        )
+    if options["kind"] != "problem" and "heartbeat" in options:
+        # SHOAL_HEARTBEAT must not make the command fail for the kinds that take no heartbeat.
+        if click.get_current_context().get_parameter_source("heartbeat") is ParameterSource.ENVIRONMENT:
+            del options["heartbeat"]
+        if "heartbeat" in stored and not change.replaces and "heartbeat" not in change.unset:
+            raise click.UsageError(
+                f"{name} has a heartbeat, which needs the kind problem: add --unset heartbeat"
+            )
+    return _rule(options)
+
+
+def _rule(options: dict[str, Any]) -> AlarmRule:
+    # The options are named as in `_OPTIONS`.
+    given = {"type" if option == "types" else option: value for option, value in options.items()}
+    kind = given.pop("kind")
+    notify = given.pop("notify", ())
+    if "default" in notify and len(notify) > 1:
+        raise click.UsageError("--notify default cannot be combined with other targets")
+    remind_ms = given.pop("remind", None)
+    if remind_ms is not None and remind_ms < SHORTEST_REMINDER_MS:
+        raise click.UsageError(f"--remind takes at least {format_duration(SHORTEST_REMINDER_MS)}")
     required, optional = _OPTIONS[kind]
     if missing := required - given.keys():
         raise click.UsageError(f"an alarm of kind {kind} needs --{' and --'.join(sorted(missing))}")
@@ -207,7 +237,8 @@ def _rule(kind: str, given: dict[str, Any], notify: tuple[str, ...]) -> AlarmRul
             raise click.UsageError(f"pass --type at most {MAX_TYPES} times")
         given["types"] = types
     fields = {"heartbeat": given.pop("heartbeat")} if "heartbeat" in given else {}
-    fields |= {"for_ms": given.pop("for", 0), "condition": {"kind": kind, **given}, "notify": notify}
+    fields |= {"for_ms": given.pop("for", 0), "condition": {"kind": kind, **given}}
+    fields |= {"notify": () if "default" in notify else notify, "remind_ms": remind_ms}
     try:
         return msgspec.convert(fields, AlarmRule, strict=False)
     except msgspec.ValidationError as error:

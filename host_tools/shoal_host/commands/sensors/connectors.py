@@ -6,33 +6,41 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 import msgspec
+from click.core import ParameterSource
 
+from shoal.base.amounts import format_duration
 from shoal.errors import NotFound
 from shoal.features.connectors.advice import warnings_about
 from shoal.features.connectors.definitions import (
     DEFINITIONS,
     DISCOVERED,
     MAX_GATHER_MS,
+    MAX_HOLD_MS,
+    Definition,
     InputDefinition,
     Kind,
     OutputDefinition,
     destination,
     server_of,
+    with_own_topics,
     with_split,
 )
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
+from shoal.outbound.urls import hide_secrets
 from shoal_host.arguments.amounts import Duration, Size
+from shoal_host.arguments.changes import Change, change_options, read_change
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.commands.consumers.subscription import parked, replay, skip
 from shoal_host.terminal.exits import ERROR, exiting_with, one_line
 from shoal_host.terminal.output import note, print_json, print_result, print_table
-from shoal_host.terminal.risks import warn
+from shoal_host.terminal.risks import warn, warn_and_ask
 
 if TYPE_CHECKING:
     from shoal.client.connectors import RemoteConnectors
@@ -51,6 +59,9 @@ _COUNTS: Final = {"input": ("skipped", "lost"), "output": ("lag", "parked", "los
 
 _name = click.argument("name", metavar="NAME", type=NAME)
 _address = click.argument("address", metavar="[URL]", required=False, envvar=URL_VARIABLE)
+_yes = click.option(
+    "--yes", is_flag=True, help=f"Do not ask if {URL_VARIABLE} moves NAME to another address."
+)
 
 
 @click.group("input")
@@ -70,6 +81,7 @@ def output() -> None:
         "shoal input set home mqtt://broker.local --topic 'zigbee2mqtt/+'",
         "shoal input set plugs mqtt://broker.local --topic 'tele/+/SENSOR' --time-field Time --time-zone Europe/Berlin",
         "shoal input set lab mqtt://broker.local --topic iotgateway --stream-template 'lab/{data.values.*.id}'",
+        "shoal input set plugs --gather 1s --unset time-zone",
     ),
 )
 @_name
@@ -129,14 +141,19 @@ def output() -> None:
     type=Duration("duration", 0, MAX_GATHER_MS),
     help="Let messages wait up to this time, such as 1s, to share a write to the card. Default: off.",
 )
+@change_options("exclude")
+@_yes
 @target_options
-def set_input(target: Target, name: str, address: str | None, *, as_json: bool, **options: Any) -> None:
-    """Create or replace the input NAME.
+def set_input(target: Target, name: str, **options: Any) -> None:
+    """Create the input NAME, or change the options that you name.
+
+    An existing input keeps its other options, and its URL if you give none. --topic and --exclude each replace their
+    whole list.
 
     URL is `mqtt(s)://USER:PASSWORD@HOST:PORT`. To keep a password out of `ps` and the shell's history, leave URL out
     and set SHOAL_CONNECTOR_URL. If the broker cannot be reached, the command warns, and the node keeps trying.
     """
-    _set("input", target, name, {"url": address, **options}, as_json=as_json)
+    _set("input", target, name, **options)
 
 
 @output.command(
@@ -144,6 +161,8 @@ def set_input(target: Target, name: str, address: str | None, *, as_json: bool, 
     epilog=examples(
         "shoal output set central postgresql://shoal@db.local/home --stream 'home/*'",
         "shoal output set live mqtt://broker.local --from now",
+        "shoal output set central --retention-hold-max 90d",
+        "shoal output set central --unset stream",
     ),
 )
 @_name
@@ -155,14 +174,23 @@ def set_input(target: Target, name: str, address: str | None, *, as_json: bool, 
     "--from",
     "start",
     type=click.Choice(["beginning", "now"]),
-    help="Where to start; waiting events are never skipped. "
-    "Default: beginning, or the saved value if the destination stays the same.",
+    help="Where to start; waiting events are never skipped. Default: beginning.",
 )
 @click.option("--prefix", type=NAME, help="Prefix each stream id with this text at the destination.")
 @click.option("--table", type=NAME, help="For PostgreSQL: the table. Default: shoal_events.")
+@click.option(
+    "--retention-hold-max",
+    "retention_hold_max_ms",
+    type=Duration("duration", 1, MAX_HOLD_MS),
+    help="Let retention remove unsent and parked events that have waited this long, such as 90d. Default: no limit.",
+)
+@change_options("stream")
+@_yes
 @target_options
-def set_output(target: Target, name: str, address: str | None, *, as_json: bool, **options: Any) -> None:
-    """Create or replace the output NAME.
+def set_output(target: Target, name: str, **options: Any) -> None:
+    """Create the output NAME, or change the options that you name.
+
+    An existing output keeps its other options, and its URL if you give none.
 
     URL is `postgresql://USER:PASSWORD@HOST/DATABASE`, `shoal+http(s)://TOKEN@HOST:PORT`,
     `influxdb(s)://USER:PASSWORD@HOST/DATABASE`, `influxdb(s)://TOKEN@HOST?org=ORG&bucket=BUCKET`, or
@@ -171,30 +199,43 @@ def set_output(target: Target, name: str, address: str | None, *, as_json: bool,
     To keep a secret out of `ps` and the shell's history, leave URL out and set SHOAL_CONNECTOR_URL. If the target
     cannot be reached, the command warns, and the node keeps trying.
     """
-    _set("output", target, name, {"url": address, **options}, as_json=as_json)
+    _set("output", target, name, **options)
 
 
-def _set(kind: Kind, target: Target, name: str, fields: dict[str, Any], *, as_json: bool) -> None:
+def _set(
+    kind: Kind,
+    target: Target,
+    name: str,
+    *,
+    address: str | None,
+    unset: tuple[str, ...],
+    replaces: bool,
+    yes: bool,
+    as_json: bool,
+    **options: Any,
+) -> None:
     if "://" in name:
         raise click.UsageError(f"give a name before the URL: shoal {kind} set NAME URL")
-    if not fields["url"]:
-        raise click.UsageError(f"give the URL after the name, or in {URL_VARIABLE}")
-    # This only validates the URL.
-    server_of(fields["url"], kind)
-    if kind == "input" and not fields["topics"] and not fields["discover"]:
-        raise click.UsageError("add --discover to find the broker's sensors, or name topics with --topic")
-    try:
-        given = {field: value for field, value in fields.items() if value is not None}
-        definition = msgspec.convert(given, DEFINITIONS[kind])
-    except msgspec.ValidationError as error:
-        # For example, "Expected `str` - at `$.topics[0]`" becomes "Expected `str`" and "topics".
-        problem, field = re.split(r" - at `\$\.|[`\[][^ ]*$", str(error))[:2]
-        options = {each.name: each.opts[0] for each in click.get_current_context().command.params}
-        raise click.BadParameter(problem, param_hint=options.get(field, "URL")) from error
-    if isinstance(definition, OutputDefinition) and "start" not in given:
-        definition = _with_saved_start(target, name, definition)
-    made = _use(kind, target, lambda connectors: connectors.set(name, definition))
+    change = read_change(options, unset, replaces=replaces)
+    # Click ignores an empty variable, but a script that has failed to fetch a new secret must not seem to succeed.
+    if (os.environ.get(URL_VARIABLE) if address is None else address) == "":
+        raise click.UsageError(f"the URL is empty: give it after the name, or in {URL_VARIABLE}")
+    if address is not None:
+        server_of(address, kind)  # This only validates the URL.
+    former = None if replaces else _find(kind, target, name)
+    stored = {} if former is None else _options_of(former, change)
+    # The listed URL has *** for its secret, which the node accepts only for the very same address.
+    if (url := address or (former and former.url)) is None:
+        why = "--replace keeps no URL" if replaces else f"there is no {kind} {name!r} yet"
+        raise click.UsageError(f"{why}: give the URL after the name, or in {URL_VARIABLE}")
+    definition = _definition(kind, {"url": url, **change.applied_to(stored)})
+    if former is not None and (change.given or change.unset):
+        warn_and_ask([*_moves_by_variable(kind, former, url)], f"Move {name}?", yes=yes)
+    with change.explaining(stored):
+        made = _use(kind, target, lambda connectors: connectors.set(name, definition))
     print_result(made, f"{name}: {_describe(made)}", as_json=as_json)
+    if not as_json and (typed := change.as_typed(_options_of(made, change))):
+        click.echo(one_line(f"Its options: {typed}"))
     if made.status.last_change is not None and not as_json:
         print_result(made, made.status.last_change, as_json=False)
     failure = _use(kind, target, lambda connectors: connectors.test(name)).error
@@ -206,8 +247,44 @@ def _set(kind: Kind, target: Target, name: str, fields: dict[str, Any], *, as_js
     warn([*dict.fromkeys(warnings)])
     if failure is not None:
         warn([f"{name} is saved and keeps trying, but does not work yet: {failure}"])
-    elif fields.get("discover"):
+    elif isinstance(definition, InputDefinition) and definition.discover:
         _report_discovery(target, name, as_json=as_json)
+
+
+def _find(kind: Kind, target: Target, name: str) -> Input | Output | None:
+    found = getattr(_use(kind, target, lambda connectors: connectors.list()), f"{kind}s")
+    return next((each for each in found if each.name == name), None)
+
+
+def _options_of(shown: Input | Output, change: Change) -> dict[str, Any]:
+    """Return those of a connector's options that do not have their default."""
+    values = msgspec.structs.asdict(with_own_topics(shown) if isinstance(shown, InputDefinition) else shown)
+    defaults = {each.name: each.default for each in msgspec.structs.fields(shown)}
+    return {name: values[name] for name in change.spellings if values[name] != defaults[name]}
+
+
+def _definition(kind: Kind, fields: dict[str, Any]) -> Definition:
+    if kind == "input" and not fields.get("topics") and not fields.get("discover"):
+        raise click.UsageError("add --discover to find the broker's sensors, or name topics with --topic")
+    try:
+        return msgspec.convert(fields, DEFINITIONS[kind])
+    except msgspec.ValidationError as error:
+        # For example, "Expected `str` - at `$.topics[0]`" becomes "Expected `str`" and "topics".
+        problem, field = re.split(r" - at `\$\.|[`\[][^ ]*$", str(error))[:2]
+        options = {each.name: each.opts[0] for each in click.get_current_context().command.params}
+        raise click.BadParameter(problem, param_hint=options.get(field, "URL")) from error
+
+
+def _moves_by_variable(kind: Kind, former: Input | Output, url: str) -> Iterator[str]:
+    """Yield a warning if the variable has another address, since it may be left over from another connector."""
+    is_typed = click.get_current_context().get_parameter_source("address") is ParameterSource.COMMANDLINE
+    if not is_typed and destination(msgspec.structs.replace(former, url=url), kind) != destination(
+        former, kind
+    ):
+        yield one_line(
+            f"{URL_VARIABLE} would move {former.name} from {former.url} to {hide_secrets(url)}. "
+            "To keep the address, unset that variable"
+        )
 
 
 def _once_started(target: Target, made: Output) -> Output:
@@ -254,19 +331,10 @@ def _discovered(found: Discovered) -> str:
     return f"found {devices} with {topics}{'' if found.settled else ' so far'}"
 
 
-def _with_saved_start(target: Target, name: str, definition: OutputDefinition) -> OutputDefinition:
-    """Keep `--from` if the destination stays, so that a new password does not send the store's whole history."""
-    found = _use("output", target, lambda connectors: connectors.list())
-    for former in getattr(found, "outputs", ()):
-        if former.name == name and destination(former, "output") == destination(definition, "output"):
-            return msgspec.structs.replace(definition, start=former.start)
-    return definition
-
-
 def _waiting_for(target: Target, name: str) -> int:
     """Return how many events an output has not sent, including the parked ones."""
-    found = getattr(_use("output", target, lambda connectors: connectors.list()), "outputs", ())
-    return sum((each.status.lag or 0) + each.status.parked for each in found if each.name == name)
+    found = _find("output", target, name)
+    return 0 if found is None else (found.status.lag or 0) + found.status.parked
 
 
 def _describe(shown: Input | Output) -> str:
@@ -277,7 +345,9 @@ def _describe(shown: Input | Output) -> str:
         topics = " and ".join(filter(None, [own, "discovered topics" if shown.discover else ""]))
         return f"{topics} from {shown.url}{gathering}"
     protocol = f" with {shown.status.protocol}" if shown.status.protocol else ""
-    return f"{shown.stream_pattern or 'all streams'} to {shown.url}{protocol}"
+    limit_ms = shown.retention_hold_max_ms
+    hold = f", held for at most {format_duration(limit_ms)}" if limit_ms else ""
+    return f"{shown.stream_pattern or 'all streams'} to {shown.url}{protocol}{hold}"
 
 
 def _use(kind: Kind, target: Target, use: Callable[[RemoteConnectors[Any]], Awaitable[T]]) -> T:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import shlex
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -225,6 +226,23 @@ def test_a_selector_without_quotes_is_a_text(shoal: Shell) -> None:
         assert shoal.json("subscription", "set", "sub", f"selector={name}")["selector"] == name
 
 
+def test_unset_and_replace_give_options_the_values_of_a_new_subscription(shoal: Shell) -> None:
+    shoal("subscribe", "sub", "a", "--count", "1")
+    change = partial(shoal.json, "subscription", "set", "sub")
+    new = change("pool_size=1")
+    own = ("max_retries=2", "retention_hold_max_ms=1000", "stall_after_ms=600000", "ordered=false")
+    changed = change(*own)
+    assert change("--unset", "retention_hold_max_ms") == changed | {"retention_hold_max_ms": None}
+    assert shoal("subscription", "set", "sub", "--unset", "stall_after_ms").stdout == (
+        "sub: max_retries is 2, ordered is false, stall_after_ms is 300000\n"
+    )
+    change(*own)
+    assert change("pool_size=3", "--replace") == new | {"pool_size": 3}
+    queue = {"strategy": "round_robin", "ordered": False, "max_retries": 10}
+    assert change("strategy=round_robin", "--replace") == new | queue
+    assert change("--replace") == new
+
+
 def test_subscriptions_are_listed_changed_reset_and_deleted(shoal: Shell) -> None:
     shoal("subscribe", "alarms", "--type", "rang", "--count", "1")
     assert shoal("subscription", "list").stdout.splitlines() == [
@@ -273,6 +291,10 @@ def test_streams_whose_names_differ_by_a_line_break_are_distinguishable(shoal: S
         (["self=1"], "one of the options"),
         (["ordered=true", "ordered=false"], "twice"),
         (["ordered=true", "max_retries=many"], "max_retries"),
+        (["max_retries="], "max_retries"),
+        (["--unset", "selector"], "--unset takes one of ack_timeout_ms"),
+        (["pool_size=2", "--unset", "pool_size"], "both given and unset"),
+        ([], "--unset OPTION"),
     ],
 )
 def test_an_invalid_setting_is_a_usage_error_and_changes_nothing(

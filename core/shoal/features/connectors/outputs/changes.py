@@ -61,8 +61,11 @@ async def carry_over(
     has_moved = destination(former, "output") != destination(new, "output")
     if saved is None:
         return state, f"It had not started yet, and starts from {new.start}."
-    # The ledger is kept only if the target is a shoal store, and nothing but the URL has changed.
-    if replace(former, url=new.url) != new or not new.is_to_shoal:
+    # The ledger is kept only if the target is a shoal store, and nothing but the URL or the time limit has changed.
+    if (
+        replace(former, url=new.url, retention_hold_max_ms=new.retention_hold_max_ms) != new
+        or not new.is_to_shoal
+    ):
         saved = replace(saved, ledger=Ledger())
     elif former.url != new.url:
         # `runs` has the fencing tokens by which the output notices a copy of this store's disk that writes under its

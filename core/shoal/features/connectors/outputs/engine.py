@@ -139,7 +139,7 @@ class Output:
         """Count the events that are unsent, parked (refused by the target) or lost (removed before being sent)."""
         subscriptions = self._store.subscriptions
         name = OUTPUT_PREFIX + self._context.name
-        if not self._place.is_prepared or self._place.awaits_target:
+        if not self._place.is_prepared or not self._place.has_its_hold or self._place.awaits_target:
             # The request that creates an output calls this method, and must not return until the output's subscription
             # exists. Without that subscription, retention could remove events that have not been sent.
             await self._prepared.wait()

@@ -85,6 +85,11 @@ class Place:
         return not self.saved.restart and self._progress.is_prepared(self._name, pattern, self.saved.after)
 
     @property
+    def has_its_hold(self) -> bool:
+        """Whether the subscription has the time limit of the output's definition."""
+        return self._progress.hold_ms(self._name) == (self._definition.retention_hold_max_ms or None)
+
+    @property
     def awaits_target(self) -> bool:
         """Whether the output has a new address, and only the store there can say where to continue."""
         return bool(self.saved.ledger.entries) and not self.saved.target_id
@@ -95,7 +100,7 @@ class Place:
         return self._progress.reached(self._name)
 
     async def prepare(self) -> None:
-        """Create the subscription that tracks the output's progress, if it is missing or outdated."""
+        """Create the subscription that tracks the output's progress if it is missing or outdated, and set its limit."""
         definition = self._definition
         store = self._context.store
         ledger = self.saved.ledger
@@ -117,6 +122,8 @@ class Place:
             self.warnings.forget(_MAY_LACK)
             await self._note_gap(self.saved.after)
             await self._save(replace(self.saved, restart=False))
+        if not self.has_its_hold:
+            await self._progress.limit_hold(self._name, definition.retention_hold_max_ms or None)
 
     async def follow(self, target_id: str | None, receipts: Mapping[str, Progress]) -> bool:
         """If the target was restored or replaced, continue from its receipt, or else send everything again.

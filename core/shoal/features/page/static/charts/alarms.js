@@ -32,7 +32,8 @@ export function alarmsOf(series) {
 			const isOwnField = kind === "silent" || sameField(rule.field, query.field);
 			const isDetector = (id) =>
 				isNamed(id) && detectorsFor(rule, fieldsOf.get(id)).some(({ field }) => sameField(field, query.field));
-			const watched = lines.filter(({ stream: id }) => (isOwnField ? matches(stream ?? "*", id) : isDetector(id)));
+			// A past incident may be of a stream that only an earlier condition watched.
+			const watched = lines.filter(({ stream: id }) => matches(stream ?? "*", id) && (isOwnField || isDetector(id)));
 			if (!watched.length || (query.type && types?.length && !types.includes(query.type))) continue;
 			for (const side of ["above", "below"])
 				if (rule[side] != null && !states) limits.set(name + side, { name, side, value: rule[side] * factor });

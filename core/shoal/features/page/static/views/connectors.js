@@ -2,7 +2,7 @@
 
 import { get, hasGlobalRole, inStore, request } from "../api.js";
 import { h, patch } from "../dom.js";
-import { number } from "../format.js";
+import { duration, number } from "../format.js";
 import { confirmButton } from "../forms.js";
 import { polled } from "../polling.js";
 import {
@@ -84,7 +84,7 @@ function testResults(refresh) {
 
 /** `results` is null for a user who may only look. */
 function connectorCard(kind, connector, results) {
-	const { name, url, exclude, discover, stream_pattern, status } = connector;
+	const { name, url, exclude, discover, stream_pattern, retention_hold_max_ms, status } = connector;
 	const topics = ownTopics(connector.topics ?? []);
 	const ofKind =
 		kind === "input"
@@ -98,6 +98,7 @@ function connectorCard(kind, connector, results) {
 			: {
 					To: text(url, 200),
 					Streams: text(stream_pattern ?? "all"),
+					"Holds events": retention_hold_max_ms && `for at most ${duration(retention_hold_max_ms / 1000)}`,
 					Lag: status.lag === null ? "unknown" : number(status.lag),
 					Parked: number(status.parked),
 				};
