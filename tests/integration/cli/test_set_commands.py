@@ -16,7 +16,7 @@ from tests.support.fixtures.http_node import running_node
 from tests.support.processes.shoald import free_port
 from tests.support.waiting import eventually
 
-WARM = "alarm set warm value --stream 'freezer-*' --type measured --field celsius --above 5"
+WARM = "alarm set warm value --stream 'freezer-*' --type read --field celsius --above 5"
 
 
 @pytest.fixture
@@ -140,7 +140,7 @@ async def test_a_new_limit_keeps_the_targets_the_times_and_the_incidents_of_an_a
 async def test_an_alarm_keeps_its_condition_unless_that_is_given_whole(node, silent):
     await shoal(node, f"{WARM} --for 5m --remind 1d --notify http://{silent}/a --notify http://{silent}/b")
     before = await defined(node, "alarms/warm")
-    whole = "So far it is: value --stream 'freezer-*' --type measured --field celsius --above 5"
+    whole = "So far it is: value --stream 'freezer-*' --type read --field celsius --above 5"
     for line, reason in {
         "warm --above 7": whole,
         "warm value --above 7": whole,
