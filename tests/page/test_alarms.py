@@ -16,6 +16,7 @@ from playwright.sync_api import expect
 from shoal import ANY_VERSION, NewEvent
 from shoal.base.findings import Finding
 from tests.support.fixtures.page import card, check_view, confirm, fill, press
+from tests.support.processes.shoald import free_port
 
 HOT = {"condition": {"kind": "value", "field": "celsius", "above": 30}, "for_ms": 0, "notify": []}
 
@@ -293,3 +294,28 @@ def test_the_form_makes_and_keeps_an_alarm_for_a_value_that_does_not_change(page
     press(card(page, "frozen"), "Edit")
     expect(page.get_by_label("When")).to_have_value("unchanged")
     expect(page.get_by_label("Field", exact=True)).to_have_value("celsius")
+
+
+def test_an_edit_keeps_what_the_form_cannot_show(page, visit, node, store_name) -> None:
+    path = f"/v1/stores/{store_name}/alarms/"
+    typed = HOT["condition"] | {"types": ["read, twice"]}
+    node.call("PUT", f"{path}hot", {"condition": typed})
+    node.call("PUT", f"{path}trouble", {"condition": {"kind": "problem"}})
+    visit("alarms")
+    press(card(page, "hot"), "Edit")
+    fill(page, {"Above": "35"})
+    press(page, "Save")
+    expect(card(page, "hot")).to_contain_text("is above 35")
+    assert node.call("GET", f"{path}hot")["condition"] == typed | {"above": 35}
+    press(card(page, "trouble"), "Edit")
+    beating = {"condition": {"kind": "problem"}, "heartbeat": f"http://127.0.0.1:{free_port()}/beat"}
+    heartbeat = node.call("PUT", f"{path}trouble", beating)["heartbeat"]
+    page.get_by_label("When").select_option("away")
+    press(page, "Save")
+    expect(page.get_by_role("dialog")).to_contain_text("--unset heartbeat")
+    page.get_by_label("When").select_option("problem")
+    fill(page, {"For at least (minutes)": "2"})
+    press(page, "Save")
+    expect(card(page, "trouble")).to_contain_text("for 2 minutes")
+    assert node.call("GET", f"{path}trouble")["heartbeat"] == heartbeat
+    node.call("DELETE", f"{path}trouble")

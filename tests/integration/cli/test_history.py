@@ -64,6 +64,7 @@ async def test_both_commands_warn_when_a_limit_would_remove_newer_readings_first
     assert await imported(range(100, 210)) == ""
     assert "newer readings before older ones" in await imported(range(50))
     assert "older readings were stored after newer ones" in (await shoal(*limit)).stderr
+    assert "pass --yes" in (await shoal(*limit[:4], "999", code=1)).stderr
     assert "older readings" not in (await shoal(*limit[:3], "--max-age", "100y")).stderr
 
 

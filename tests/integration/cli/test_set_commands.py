@@ -182,3 +182,25 @@ async def test_the_time_limit_of_an_output_is_listed_kept_and_removed(node, sile
     assert "too long" in await shoal(node, "output set out --retention-hold-max 11y", 2)
     await shoal(node, "output set out --unset retention-hold-max")
     assert "retention_hold_max_ms" not in await defined(node, "outputs/out")
+
+
+async def test_a_policy_keeps_its_archive_and_its_roll_ups_and_takes_its_limits_whole(tmp_path):
+    usb = tmp_path / "usb"
+    usb.mkdir()
+    async with running_node(tmp_path / "node", {"archives": {"usb": str(usb)}}) as node:
+
+        async def result_of(options):
+            said = await shoal(node, f"retention set air {options}")
+            return next(line for line in said.splitlines() if line.startswith("The policy is 'air' "))[20:]
+
+        await result_of("--max-age 30d --max-count 9 --archive usb --roll-up 1h")
+        assert await result_of("--roll-up 5m") == "(30 days, 9 events, archive usb, roll-ups of 5 minutes)"
+        assert await result_of("--unset max-age") == "(9 events, archive usb, roll-ups of 5 minutes)"
+        for mistake in ("--unset max-count", "--roll-up 1h --replace", "--archive ''", "--unset name"):
+            await shoal(node, f"retention set air {mistake}", 2)
+        assert await result_of("--max-age 1d") == "(1 day, archive usb, roll-ups of 5 minutes)"
+        assert await result_of("--unset archive") == "(1 day, roll-ups of 5 minutes)"
+        assert await result_of("--unset roll-up --archive usb") == "(1 day, archive usb)"
+        await result_of("--roll-up 1h")
+        assert await result_of("--max-count 5 --replace") == "(5 events)"
+        assert (await node.call("GET", "/v1/retention/air")).json["max_count"] == 5

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from unittest.mock import AsyncMock
 
 import pytest
@@ -29,16 +30,13 @@ def names(shoal: Shell) -> list[str]:
     return [each["name"] for each in shoal.json("retention", "list")["policies"]]
 
 
-RISKY = pytest.mark.parametrize(
+@pytest.mark.parametrize(
     ("words", "warning"),
     [
-        (("*", "--max-count", "10"), "overrules 'meter' (1,000,000 events)"),
+        (("*", "--max-count", "10", "--force"), "overrules 'meter' (1,000,000 events)"),
         (("log", "--max-age", "6m"), "6 minutes, not months. For months, write 180d"),
     ],
 )
-
-
-@RISKY
 @pytest.mark.usefixtures("_terminal")
 def test_on_a_terminal_nothing_is_set_before_the_user_agrees(shoal: Shell, words, warning) -> None:
     assert warning in shoal("retention", "set", *words, stdin="n\n", code=1).stderr
@@ -48,10 +46,34 @@ def test_on_a_terminal_nothing_is_set_before_the_user_agrees(shoal: Shell, words
     assert "[y/N]" not in shoal("retention", "set", *words, "--yes").output
 
 
-@RISKY
-def test_without_a_terminal_it_warns_and_proceeds(shoal: Shell, words, warning) -> None:
-    assert warning in shoal("retention", "set", *words, "--json").stderr
-    assert words[0] in names(shoal)
+def test_without_a_terminal_an_age_that_may_mean_months_needs_yes_once(shoal: Shell) -> None:
+    words = ("retention", "set", "log", "--max-age", "6m")
+    assert "not months" in str(json.loads(shoal(*words, "--json", code=1).stderr))
+    assert names(shoal) == ["meter"]
+    assert "not months" in shoal(*words, "--yes").stderr
+    shoal(*words)
+
+
+def test_overruling_a_narrower_policy_needs_force_and_another_overlap_only_warns(shoal: Shell) -> None:
+    assert "--force" in shoal("retention", "set", "m*", "--max-count", "10", "--yes", code=2).stderr
+    assert names(shoal) == ["meter"]
+    assert "overrules 'meter'" in shoal("retention", "set", "m*", "--max-count", "10", "--force").stderr
+    shoal("retention", "set", "m*", "--roll-up", "1h")
+    assert "warning: this policy overrules 'm*'" in shoal("retention", "set", "*s", "--max-count", "5").stderr
+
+
+@pytest.mark.usefixtures("_terminal")
+def test_a_refusal_comes_before_the_question(shoal: Shell) -> None:
+    assert "[y/N]" not in shoal("retention", "set", "m*", "--max-count", "10", stdin="y\n", code=2).output
+
+
+def test_the_list_marks_a_built_in_policy_until_it_is_set(shoal: Shell) -> None:
+    asyncio.run(shoal.store.retention.provide("mqtt/*", 1_000_000, create=True))
+    assert "mqtt/* (built in)\t" in shoal("retention", "list").stdout
+    assert [each.get("built_in") for each in shoal.json("retention", "list")["policies"]] == [None, True]
+    said = shoal("retention", "set", "mqtt/*", "--max-age", "10y").stdout
+    assert "roll-ups of 1 hour)" in said
+    assert "built in" not in shoal("retention", "list").output
 
 
 @pytest.mark.usefixtures("_terminal")
@@ -65,7 +87,7 @@ def test_an_overruled_or_replacing_policy_is_reported_without_a_prompt(shoal: Sh
 
 def test_the_list_shows_which_policies_are_overruled_or_waiting_for_the_clock(shoal: Shell) -> None:
     shoal.clock.set_wall(shoal.clock.wall().epoch_us + 3_600_000_000)
-    shoal("retention", "set", "*", "--max-age", "12h")
+    shoal("retention", "set", "*", "--max-age", "12h", "--force")
     listed = shoal("retention", "list")
     assert "12 hours" in listed.stdout
     assert "'*' overrules 'meter'" in listed.stderr
@@ -164,7 +186,11 @@ def log_lines(shoal: Shell, count: int) -> None:
 def test_too_few_events_do_not_go_now_and_the_list_says_so(shoal: Shell) -> None:
     log_lines(shoal, 102)
     said = shoal("retention", "set", "log", "--max-count", "100").stdout
-    assert said == "removes 0 events of 0 streams now (0 B)\n2 more events are beyond a limit, and go later\n"
+    assert said.splitlines() == [
+        "removes 0 events of 0 streams now (0 B)",
+        "2 more events are beyond a limit, and go later",
+        "The policy is 'log' (100 events)",
+    ]
     assert "'log' stay because too few are beyond the limit" in shoal("retention", "list").stderr
 
 
