@@ -86,7 +86,7 @@ def on_terminal(arguments: list[str], keys: bytes, before: str = "") -> tuple[in
     ("words", "table", "said", "done"),
     [
         ("delete s", "", "Delete s? Its 2 events cannot be brought back without a backup.", "stored []"),
-        ("retention set s --max-count 5", "", "add --archive usb", "events of"),
+        ("retention set s --max-count 5 --replace", "", "loses its archive 'usb'", "events of"),
         ("append s other --file", "c\n1\n2\n", "would store rows again", "'version': 3"),
         ("append s t --file", "7,8\n5,6\n", "first row looks like data", "'version': 2"),
         ("append s t --file", "c\n1\n2\n3", "may be half written. Store it too?", "'version': 2"),
@@ -132,7 +132,7 @@ def test_a_script_never_waits_for_an_answer_that_cannot_come(tmp_path: Path, bef
 
 @pytest.mark.slow
 def test_a_job_in_the_background_does_not_set_a_policy_of_which_it_has_warned() -> None:
-    code, screen = on_terminal(["retention", "set", "s", "--max-count", "5"], b"", IN_BACKGROUND)
+    code, screen = on_terminal(["retention", "set", "s", "--max-count", "5", "--replace"], b"", IN_BACKGROUND)
     assert (code, "Set this policy?" in screen, "events of" in screen) == (1, True, False)
 
 
@@ -185,7 +185,7 @@ def test_a_stream_without_an_archive_is_deleted_without_a_warning() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("words", ["delete s --hard", "retention set s --max-count 5"])
+@pytest.mark.parametrize("words", ["delete s --hard", "retention set s --max-count 5 --replace"])
 def test_a_doubtful_removal_asks_even_through_tee(words: str) -> None:
     through_pipe = "import subprocess; os.dup2((cat := subprocess.Popen('cat', stdin=-1)).stdin.fileno(), 2)"
     code, screen = on_terminal(words.split(), b"n\n", through_pipe)

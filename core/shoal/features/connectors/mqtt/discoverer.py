@@ -62,7 +62,8 @@ _NOTHING_FOUND: Final = (
 )
 _NO_ZIGBEE_LIST: Final = (
     f"messages on zigbee2mqtt/NAME are skipped, because no list of devices has come on {_ZIGBEE_LIST}. To store "
-    f"them, add a topic to the input (--topic '{_ZIGBEE_STATES}'). If Zigbee2MQTT is running, check that this user "
+    f"them, add a topic to the input (--topic '{_ZIGBEE_STATES}', after a --topic for each that it has). "
+    "If Zigbee2MQTT is running, check that this user "
     "may read the list (the broker's ACL)"
 )
 _is_zigbee_state: Final = pattern_of([_ZIGBEE_STATES]).fullmatch

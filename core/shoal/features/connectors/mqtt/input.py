@@ -182,7 +182,8 @@ class MqttInput:
         if reason == _TAKEN_OVER or (reason is None and self._short_connections >= _TAKEOVER_CONNECTIONS):
             return (
                 f"the broker keeps closing the connection. Unless it is restarting, another client uses the id "
-                f"{client_id}: stop any node that runs on a copy of this data, or remove the input and set it again"
+                f"{client_id}: stop any node that runs on a copy of this data, or remove the input and set it again "
+                "with all its options"
             )
         return reason_for(error) + remedy_for(error)
 
