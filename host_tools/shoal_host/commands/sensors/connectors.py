@@ -225,7 +225,8 @@ def _set(
     former = None if replaces else _find(kind, target, name)
     stored = {} if former is None else _options_of(former, change)
     # The listed URL has *** for its secret, which the node accepts only for the very same address.
-    if (url := address or (former and former.url)) is None:
+    url = address or (former.url if former else None)
+    if url is None:
         why = "--replace keeps no URL" if replaces else f"there is no {kind} {name!r} yet"
         raise click.UsageError(f"{why}: give the URL after the name, or in {URL_VARIABLE}")
     definition = _definition(kind, {"url": url, **change.applied_to(stored)})
