@@ -5,10 +5,12 @@ from __future__ import annotations
 import pytest
 
 from shoal.store.pipeline import lanes
+from shoal.store.pipeline.context import StoreContext
 from shoal.store.pipeline.decider import Decider
 from shoal.store.subscriptions import output_progress
 from tests.integration.connectors.test_output_engine import PROGRESS, target  # noqa: F401 - a fixture
 from tests.support.fakes.output_target import set_output, until_status
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -134,3 +136,20 @@ async def test_the_time_limit_reaches_the_subscription_and_disturbs_no_progress(
     assert target.received == [2]
     zero = {"url": OTHER, "retention_hold_max_ms": 0}
     assert (await server.call("PUT", "/v1/outputs/out", zero)).status == 400
+
+
+async def test_only_an_output_with_a_time_limit_lets_its_waiting_events_go(server, target, monkeypatch):  # noqa: F811
+    async def removed():
+        cut = {"keep_versions": 1, "require_snapshot": False}
+        await server.append("other", 0)  # Only the time until the store's latest event counts.
+        return (await server.call("POST", "/v1/streams/a/scavenge", cut)).json["events"]
+
+    monkeypatch.setattr(StoreContext, "steady_us", lambda context: context.memory.state.epoch_us)
+    target.failure = OSError()
+    await server.append("a", 1, 2, 3)
+    await set_output(server, retention_hold_max_ms=1)
+    await set_output(server)
+    assert await removed() == 0
+    await set_output(server, retention_hold_max_ms=1)
+    await eventually(removed)
+    await until_status(server, lost=2)
