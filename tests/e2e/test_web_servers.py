@@ -137,8 +137,9 @@ async def test_the_guides_follower_ends_on_sigterm_holds_back_retention_and_is_r
             await store.streams.append("order-1", shoal.NO_STREAM, [paid] * 200)
             await eventually(lambda: asyncio.to_thread(sold), equal_to(200), ignoring=sqlite3.Error)
         assert follower.returncode == 0
-        await run(TITLED["hold"].text)
         await store.streams.append("order-2", shoal.NO_STREAM, [paid] * 101)
+        await store.streams.scavenge("order-2", keep_versions=1, require_snapshot=False)
+        await run(TITLED["hold"].text)
         await store.streams.scavenge("order-2", keep_versions=1, require_snapshot=False)
         assert await run("python replacing.py") == ""
         assert await asyncio.to_thread(sold, "sales_2") == 301

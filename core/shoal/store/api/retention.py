@@ -36,9 +36,8 @@ class Retention(Protocol):
           result lists all conflicting policies in its `overrules` and `overruled_by` fields.
         - Age is counted from `Event.clock_time`, or from the event's arrival if a trusted clock shows that it arrived
           earlier.
-        - The age and number limits keep the events after a stream's latest snapshot, so that the stream can still be
-          aggregated. This protection ends if there are more than 10,000 such events.
-        - The size limit applies regardless of snapshots.
+        - Events stay while a subscription, an output or a followed projection needs them, unless the disk is nearly
+          full. So do the events after the latest snapshot of each class, unless they exceed the size limit.
         - `archive` names an archive directory in the configuration of every node. Events of the matching streams are
           then removed only after they are stored there, whichever policy or call removes them. None keeps the archive
           of the replaced policy, and False ends it.

@@ -418,11 +418,12 @@ class Streams(Protocol):
 
         `limit` is the maximum number of events to remove. `dry_run` only reports what would be removed.
 
-        Events that a subscription has yet to process are kept for up to `retention_hold_max_ms`, unless `force` is set.
-        If such events are removed, the loss is recorded in the stream `$retention`.
+        Events that a subscription, an output, a followed projection or a snapshot needs are kept, unless `force` is
+        set. What subscriptions and outputs then lose is recorded in the stream `$retention`.
 
         Raises StreamNotFound and StreamTombstoned. Raises InvalidRequest if no snapshot covers the removed events,
-        because the stream could then no longer be aggregated. `require_snapshot=False` turns this check off.
+        because the stream could then no longer be aggregated. One of the kind `aggregate` counts only if it has a
+        `$sum`. `require_snapshot=False` turns this check off.
 
         `archive` names an archive directory in the node's configuration. Events are removed only after they are stored
         there, and in the archive of each retention policy that matches the stream. Raises Unavailable if that fails.

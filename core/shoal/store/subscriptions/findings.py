@@ -171,8 +171,7 @@ class RecentLosses:
                     "delete, scavenging or retention within the last day"
                 )
                 remedy = (
-                    f"see which with {command(store, 'read', LOSSES)}, and make up for that work. Only force, "
-                    "a nearly full disk or the subscription's `retention_hold_max_ms` lets such events go"
+                    f"see which with {command(store, 'read', LOSSES)}, and make up for that work"
                 )
                 found.append(
                     Finding("subscription-lost-events", "warning", what, remedy, name, {"count": count})
