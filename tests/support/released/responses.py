@@ -80,7 +80,7 @@ async def everything(session: aiohttp.ClientSession, url: str, deleted: Iterable
 
 def _comparable(listed: dict[str, Any]) -> dict[str, Any]:
     """Up to 0.10.0, a listed alarm could have its true condition in another field, and worded `for_ms` differently."""
-    if "full_condition" not in listed:
+    if not {"condition", "for_ms", "description"} <= listed.keys():
         return listed
     others = dict(listed)
     conditions = [others.pop(key, None) for key in ("full_condition", "problem", "unchanged", "condition")]
