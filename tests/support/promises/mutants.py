@@ -88,7 +88,7 @@ MUTANTS: Final = {
 
 
 def broken_by(mutant: str) -> set[str]:
-    """Return the promises that the quick searches find broken with this fault."""
+    """Return the promises that the first quick search to notice this fault finds broken."""
     with mock.patch.object(*MUTANTS[mutant]):
-        reports = [search(setting, 1, kinds, start=start) for setting, kinds, start in QUICK.values()]
-    return {promise for report in reports for promise in report.broken}
+        reports = (search(setting, 1, kinds, start=start) for setting, kinds, start in QUICK.values())
+        return next(({*report.broken} for report in reports if report.broken), set())
