@@ -24,6 +24,7 @@ from shoal.model.machine.commands import (
     Definition,
     DeleteStream,
     DeleteSubscription,
+    RemoveRetention,
     ReportProjection,
     ResetSubscription,
     SetRetention,
@@ -41,6 +42,7 @@ Redefinition = (
     | ReportProjection
     | DeleteSubscription
     | SetRetention
+    | RemoveRetention
 )
 """The commands that can outdate another one. A replay cannot, because parked events are held anyway."""
 
@@ -77,8 +79,9 @@ def _outdates(change: Redefinition, command: Command, known: Mapping[str, Subscr
     """Return whether `command` is outdated by a `change` of its store, which may or may not be in `known` yet."""
     if isinstance(change, DeleteSubscription):
         return isinstance(command, CreateSubscription) and command.name == change.name
-    if not isinstance(command, CutStream | DeleteStream):
-        return False
+    if not isinstance(command, CutStream | DeleteStream) or isinstance(change, RemoveRetention):
+        # A policy is checked against the others, and may keep a part of the one that it replaces.
+        return isinstance(command, SetRetention) and isinstance(change, SetRetention | RemoveRetention)
     if isinstance(change, SetRetention):
         return bool(
             isinstance(command, CutStream)
