@@ -187,7 +187,7 @@ async def test_a_changed_class_converts_its_snapshot_after_a_removal(store):
 async def test_a_partial_state_must_be_asked_for_and_is_never_saved(store, query):
     await fill(store, 210)
     await store.snapshots.save("a", 100, {"cents": 1}, {"$kind": "aggregate"})
-    await store.streams.scavenge("a", before_version=5)
+    await store.streams.scavenge("a", before_version=5, require_snapshot=False)
     await book(store, 1, query=query, allow_removed=True)
     assert await store.load(query or "a", Account, allow_removed=True) == Account(206)
     for state in (Account, counting_account(upgrades=True)):

@@ -35,7 +35,7 @@ async def with_snapshots(store, kinds):
     await fill(store, 10)
     for version, kind in kinds.items():
         await store.snapshots.save("a", version, {}, {"$kind": kind} if kind else None)
-    await store.streams.scavenge("a", before_version=5)
+    await store.streams.scavenge("a", before_version=5, force=True)
 
 
 async def test_a_delete_keeps_the_last_snapshot_of_each_kind_that_covers_removed_events(store):

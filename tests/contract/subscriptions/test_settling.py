@@ -405,7 +405,7 @@ async def test_stats_report_the_progress_of_a_subscription(store):
     assert await store.subscriptions.all_stats() == [stats]
     assert (stats.checkpoint, stats.head, stats.lag) == (2, 5, 3)
     assert (stats.waiting, stats.parked, stats.delivered, stats.redeliveries) == (1, 1, 4, 0)
-    assert (stats.consumers, stats.holds_after) == (["me"], 2)
+    assert (stats.consumers, stats.holds_after) == (["me"], 1)
     await store.subscriptions.leave("sub", "me")
     await pull(store, 1, "you", most=1)
     stats = await store.subscriptions.stats("sub")

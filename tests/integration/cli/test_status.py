@@ -171,7 +171,7 @@ async def test_a_subscription_that_holds_up_any_limit_is_named(node, limit):
         await node.append("oven", *range(50))
         await shoal("retention", "set", "oven", *limit, "--url", node.url)
         (problem,) = (await report(node.url, code=1))["problems"]
-        assert problem["what"].endswith("have not processed them: 'mail'")
+        assert problem["what"].endswith("subscription 'mail' has not processed them")
         assert problem["what"] in (await shoal("retention", "list", "--url", node.url)).stderr
         await store.subscriptions.unsubscribe("mail")
     await report(node.url)

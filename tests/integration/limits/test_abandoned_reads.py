@@ -97,7 +97,7 @@ async def test_a_verification_ends_when_its_client_disconnects(
 async def test_a_write_continues_when_its_client_disconnects(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    began, left, ended, delete = asyncio.Event(), asyncio.Event(), asyncio.Event(), LocalStreams.delete
+    began, left, ended, delete = asyncio.Event(), asyncio.Event(), asyncio.Event(), LocalStreams.delete_within
 
     async def late(*arguments: Any, **named: Any) -> None:
         began.set()
@@ -105,7 +105,7 @@ async def test_a_write_continues_when_its_client_disconnects(
         await delete(*arguments, **named)
         ended.set()
 
-    monkeypatch.setattr(LocalStreams, "delete", late)
+    monkeypatch.setattr(LocalStreams, "delete_within", late)
     async with running_node(tmp_path) as node:
         await node.append("s", 1)
         await request_and_disconnect(node, "DELETE /v1/streams/s", began)

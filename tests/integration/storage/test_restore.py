@@ -45,7 +45,7 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> Saved:
         async with opened(small(path / "data")) as node:
             await fill(node)
             whole = await back_up(node, path / "whole")
-            await node.store("main").streams.delete("a")
+            await node.store("main").streams.delete("a", force=True)
             return Saved([whole, await back_up(node, path / "increment", whole)], await everything(node))
 
     return asyncio.run(save())

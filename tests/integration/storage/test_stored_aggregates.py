@@ -96,7 +96,7 @@ async def test_the_events_of_a_deleted_stream_are_left_out_when_it_is_used_again
 
 async def test_a_removed_beginning_is_refused_unless_a_snapshot_covers_it(store):
     await store.snapshots.save("s", 2, {"n": {"$sum": 5_000}})
-    await store.streams.scavenge("s", keep_versions=20, require_snapshot=False)
+    await store.streams.scavenge("s", keep_versions=20, require_snapshot=False, force=True)
     for fold in ("left", "right"):
         with pytest.raises(BeginningRemoved):
             await store.aggregate("s", fold=fold)

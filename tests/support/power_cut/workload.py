@@ -252,7 +252,7 @@ class Workload:
         )
 
     async def _remove_beginning(self, store: Store) -> None:
-        """Scavenges the oldest events of a random stream, once all subscriptions have processed them.
+        """Scavenges the oldest events of a random stream, once all subscriptions have processed or parked them.
 
         If no stream has such events, performs a random subscription operation instead.
         """
@@ -274,7 +274,8 @@ class Workload:
                 self.model.beginning_removed(stream_id, response.first_version)
 
         await self._request(
-            store.streams.scavenge(stream_id, keep_versions=kept, require_snapshot=False), accepted
+            store.streams.scavenge(stream_id, keep_versions=kept, require_snapshot=False, force=True),
+            accepted,
         )
 
     async def _snapshot(self, store: Store) -> None:

@@ -170,9 +170,7 @@ class RecentLosses:
                     f"{label(store, 'subscription', name)} has lost {counted(count, 'unprocessed event')} to a "
                     "delete, scavenging or retention within the last day"
                 )
-                remedy = (
-                    f"see which with {command(store, 'read', LOSSES)}, and make up for that work"
-                )
+                remedy = f"see which with {command(store, 'read', LOSSES)}, and make up for that work"
                 found.append(
                     Finding("subscription-lost-events", "warning", what, remedy, name, {"count": count})
                 )

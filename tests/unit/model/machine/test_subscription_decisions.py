@@ -19,13 +19,11 @@ from shoal.model.machine.commands import (
     Settle,
 )
 from shoal.model.machine.subscriptions import (
-    HOLD_MS,
     Owner,
     SubscriptionDeleted,
     SubscriptionState,
     create_for_output,
     decide_subscription,
-    holds,
     output_name,
 )
 from shoal.types import SubscriptionOptions
@@ -220,20 +218,6 @@ def test_a_reset_does_not_go_beyond_the_head() -> None:
     with pytest.raises(InvalidRequest) as caught:
         Store(state_of()).decide(ResetSubscription("store", NAME, 101))
     assert caught.value.facts["pointer"] == "/to"
-
-
-# -- retention holds ---------------------------------------------------------------------------------
-
-
-def test_a_stalled_subscription_stops_holding_back_retention() -> None:
-    slow = state_of(3, retention_hold_max_ms=2)
-    assert holds(slow, 2_001)
-    assert not holds(slow, 2_002)
-
-
-def test_a_hold_expires_by_default() -> None:
-    assert holds(state_of(3), HOLD_MS * 1_000)
-    assert not holds(state_of(3), HOLD_MS * 1_000 + 2)
 
 
 def test_the_owner_of_a_subscription_is_stored_as_every_release_expects() -> None:
