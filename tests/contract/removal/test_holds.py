@@ -75,6 +75,14 @@ async def test_the_latest_snapshot_of_each_class_holds_the_events_after_it(store
     assert (await store.retention.set("s", max_count=1)).events == 0
 
 
+async def test_a_plan_names_every_holder_and_not_only_the_first(store):
+    await store.streams.append("s", NO_STREAM, FORTY)
+    await save(store, 5, "Cart/1()")
+    await store.subscriptions.create("event_type", "t20", "mail")
+    first, second = (await store.retention.set("s", max_count=1)).notes
+    assert ("'Cart'" in first, "'mail'" in second) == (True, True)
+
+
 async def test_only_force_lets_a_scavenge_pass_the_snapshot_of_another_class(store):
     await store.streams.append("s", NO_STREAM, FORTY)
     await save(store, 5, "Rare/1()")

@@ -220,9 +220,11 @@ class Planner:
             events += end - first
             size += surplus_bytes
             with suppress(StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
-                versions = first, end, first + SEARCHED_MAX
-                unsettled = await backlogs(self._context, found.stream_id, *versions) if end > first else []
-                holding = [each for each in unsettled if each.held < end]
+                # The holders of the events that a snapshot keeps are named too.
+                beyond = max(end, found.recent)
+                versions = first, beyond, first + SEARCHED_MAX
+                unsettled = await backlogs(self._context, found.stream_id, *versions) if beyond > first else []
+                holding = [each for each in unsettled if each.held < beyond]
                 if 0 < end - first < due_at(last + 1 - first):
                     too_few.append(found.stream_id)
                 elif (free := min([end, *(each.held for each in holding)]) - first) > 0:
