@@ -7,17 +7,13 @@ that it has already applied. shoal.store.streams.making_room chooses the events.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from math import inf
 from typing import Final, NamedTuple
 
-from shoal.base.findings import Finding, command
 from shoal.base.jobs import Failures, Job
-from shoal.base.text import counted
 from shoal.config import Config
 from shoal.node.journal_retention import JournalRetention
 from shoal.storage.disk.files import Files
@@ -26,9 +22,7 @@ from shoal.storage.engine.engine import Engine
 from shoal.storage.engine.writer import Writer
 from shoal.store.local import LocalStore
 from shoal.store.pipeline.sequencer import Sequencer
-from shoal.store.reads.retention_holds import LOSSES
-from shoal.store.streams.making_room import Override, RoomMaker
-from shoal.types import Scavenged
+from shoal.store.streams.making_room import RoomMaker
 
 PAUSE_S: Final = 10.0
 """The longest time between two looks at the disks, which other programs may fill too."""
@@ -38,30 +32,13 @@ REST_FACTOR: Final = 20
 """After an attempt that has not freed enough, the node rests this many times as long, unless the room shrinks."""
 QUOTA_S: Final = 3 * RETRY_S
 """A disk that shows room, but has refused appends for this long, has a quota."""
-REPORTED_MS: Final = 86_400_000
 
 _JOB: Final = "making room on the disk"
-_WORDS: Final = {
-    Override.OWNERS_POLICIES: "shoal's built-in policies have removed {} that your own policies keep",
-    Override.SUBSCRIPTIONS: "retention has removed {} that subscriptions, outputs or projections still needed",
-    Override.SNAPSHOTS: "retention has removed {} that snapshots still needed",
-}
-
-_log: Final = logging.getLogger("shoal.node")
 
 
 class _Disk(NamedTuple):
     stores: tuple[str, ...]
     room_bytes: int
-
-
-@dataclass
-class _Overridden:
-    """The events that have gone despite one kind of hold, in a store. `stream_id` has lost some most recently."""
-
-    events: int = 0
-    stream_id: str = ""
-    last_ms: int = 0
 
 
 class Room(Job):
@@ -79,7 +56,6 @@ class Room(Job):
         stores: Callable[[], Mapping[str, LocalStore]],
         sequencer: Sequencer,
         journal_retention: JournalRetention,
-        now_ms: Callable[[], int],
     ) -> None:
         self._data_dir = config.data_dir
         self._files = files
@@ -92,7 +68,6 @@ class Room(Job):
         self._journal_retention = journal_retention
         self._flush = sequencer.decider.flush
         """Passes the applied entries on to the writer."""
-        self._now_ms = now_ms
         storage = config.storage
         # Appends stop once the journal's next segment would leave less than half of the reserve's size free. The other
         # half of this margin takes the appends that arrive while room is made.
@@ -107,7 +82,6 @@ class Room(Job):
         self._refusing_since_s = inf
         self._in_vain: dict[tuple[str, ...], tuple[int, float]] = {}
         """For each disk on which too little could go, the room that was left, and the end of the rest."""
-        self._overridden: dict[tuple[str, Override], _Overridden] = {}
 
     async def start(self) -> None:
         self._allowance.ask = self._woken.set
@@ -174,7 +148,7 @@ class Room(Job):
             is_enough = False
         else:
             stores = [store.retention.spare_events for name, store in self._stores().items() if name in names]
-            is_enough = await RoomMaker(stores, lack_bytes, self._step_bytes, self._note).run()
+            is_enough = await RoomMaker(stores, lack_bytes, self._step_bytes).run()
             await self._reclaim()
         self._refusing_since_s = inf
         self._in_vain.pop(names, None)
@@ -211,41 +185,3 @@ class Room(Job):
                 room_bytes -= self._free_space.missing_reserve_bytes
             disks.append(_Disk(tuple(names), room_bytes))
         return disks
-
-    def _note(self, override: Override, store: str, done: Scavenged) -> None:
-        self._forget_old()
-        known = self._overridden.setdefault((store, override), _Overridden())
-        if not known.events:
-            _log.warning(
-                "the disk is nearly full, so in store %s %s", store, _WORDS[override].format("events")
-            )
-        known.events += done.events
-        known.stream_id = done.stream_id
-        known.last_ms = self._now_ms()
-
-    def _forget_old(self) -> None:
-        since_ms = self._now_ms() - REPORTED_MS
-        self._overridden = {key: each for key, each in self._overridden.items() if each.last_ms > since_ms}
-
-    async def findings(self, *, names: bool) -> list[Finding]:
-        self._forget_old()
-        found = []
-        for (store, override), known in self._overridden.items():
-            what = (
-                f"the disk is nearly full, so {_WORDS[override].format(counted(known.events, 'old event'))}"
-            )
-            what += f", most recently from {known.stream_id!r}" if names else ""
-            remedy = "Free some space, or move the data to a larger disk"
-            if override is Override.OWNERS_POLICIES:
-                remedy += ". Otherwise give your own policies stricter limits"
-            else:
-                remedy += f". {command(store, 'retention', 'list')} shows what holds old events"
-            if override is Override.SUBSCRIPTIONS:
-                remedy += f", and {command(store, 'read', LOSSES)} what subscriptions and outputs have lost"
-            subject = override.name.lower()
-            found.append(
-                Finding(
-                    "retention-overridden", "warning", what, remedy, subject, {"count": known.events}
-                ).in_store(store)
-            )
-        return found

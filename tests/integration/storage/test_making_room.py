@@ -17,10 +17,12 @@ from shoal import connect
 from shoal.client.retry import RetryPolicy
 from shoal.errors import DiskFull
 from shoal.features.connectors.definitions import OutputDefinition
+from shoal.model.reads.selection import Selection
 from shoal.node import room
 from shoal.node.node import Dependencies
 from shoal.storage.disk.files import RealFiles
-from shoal.store.streams.making_room import Override, RoomMaker, shares
+from shoal.store.common.projection_reports import ProjectionReport
+from shoal.store.streams.making_room import RoomMaker, shares
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent, StreamWrite
 from tests.support.archives import disk, with_archives
@@ -51,11 +53,14 @@ async def first_of(store, stream_id):
 
 
 async def free(node, wanted_bytes):
-    """Make one attempt, and return what it has overridden."""
-    overridden = set()
-    stores = [each.retention.spare_events for each in node._stores.by_name.values()]
-    await RoomMaker(stores, wanted_bytes, 0, lambda override, *_: overridden.add(override)).run()
-    return overridden
+    """Make one attempt, and return the holds that the main store now reports as overridden."""
+    await RoomMaker([each.retention.spare_events for each in node.stores.values()], wanted_bytes, 0).run()
+    return {each.subject.removeprefix("main/"): each.data["count"] for each in await overridden(node)}
+
+
+async def overridden(node, may_see=lambda *_: True):
+    found = await node.store("main").subscriptions.progress.findings(may_see)
+    return [each for each in found if each.kind == "retention-overridden"]
 
 
 @given(
@@ -93,11 +98,27 @@ async def test_each_kind_of_hold_goes_only_when_the_lighter_ones_are_used_up(tmp
         async def left():
             return [count - await first_of(store, stream_id) for stream_id, count in counts.items()]
 
-        assert (await free(node, 95 * KB), await left()) == (set(), [1, 12, 13, 13])
-        assert (await free(node, 105 * KB), await left()) == ({Override.OWNERS_POLICIES}, [1, 1, 13, 13])
-        assert (await free(node, 115 * KB), await left()) == ({Override.SUBSCRIPTIONS}, [1, 1, 1, 13])
-        assert await free(node, 10 * KB) == {Override.SNAPSHOTS}
-        assert await left() in ([1, 1, 1, 12], [1, 1, 1, 11])
+        assert (await free(node, 95 * KB), await left()) == ({}, [1, 12, 13, 13])
+        assert (await free(node, 105 * KB), await left()) == ({"policies": 11}, [1, 1, 13, 13])
+        assert (await free(node, 115 * KB), await left()) == ({"policies": 11}, [1, 1, 1, 13])
+        assert (await free(node, 10 * KB))["snapshots"] == 13 - (await left())[3] in (1, 2)
+
+
+async def test_an_overridden_hold_is_reported_for_a_day_also_after_a_restart(tmp_path):
+    clock = FakeClock()
+    async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
+        store = node.store("main")
+        await store._report_projection("ledger", ProjectionReport(Selection(), is_new=True), "")
+        await store.retention.set("s", max_count=1)
+        for total in (4, 9):
+            await fill(store, "s", 5)
+            assert await free(node, 1_000 * KB) == {"projections": total}
+    async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
+        (finding,) = await overridden(node)
+        assert "9 old events that a followed projection had not applied, as in 's'" in finding.what
+        assert await overridden(node, lambda kind, _: kind != "all") == []
+        clock.advance(86_400_000)
+        assert await overridden(node) == []
 
 
 async def test_the_largest_stream_of_all_stores_gives_first_and_nothing_within_a_limit_goes(tmp_path):
@@ -152,9 +173,9 @@ class TightFiles(RealFiles):
 
 
 @asynccontextmanager
-async def with_a_forgotten_subscription(tmp_path, monkeypatch, files, clock=None):
+async def with_a_forgotten_subscription(tmp_path, monkeypatch, files):
     monkeypatch.setattr(room, "PAUSE_S", 0.01)
-    async with opened(small(tmp_path), Dependencies(files=files, clock=clock)) as node:
+    async with opened(small(tmp_path), Dependencies(files=files)) as node:
         store = node.store("main")
         await store.subscriptions.create("stream", "s", "mail")
         await store.retention.set("s", max_count=1)
@@ -170,12 +191,9 @@ async def looks(files, monkeypatch, count=20):
     await eventually(lambda: len(calls) >= count)
 
 
-async def test_a_node_frees_what_it_lacks_and_reports_that_for_a_day(tmp_path, monkeypatch):
-    async def reported(*, names=True):
-        return [each for each in await node.jobs.findings(names=names) if each.kind == "retention-overridden"]
-
-    files, clock = TightFiles(), FakeClock()
-    async with with_a_forgotten_subscription(tmp_path, monkeypatch, files, clock) as (node, store):
+async def test_a_node_frees_only_what_it_lacks(tmp_path, monkeypatch):
+    files = TightFiles()
+    async with with_a_forgotten_subscription(tmp_path, monkeypatch, files) as (node, store):
         await node.hold()
         files.free = 3 * SEGMENT
         await looks(files, monkeypatch)
@@ -183,15 +201,11 @@ async def test_a_node_frees_what_it_lacks_and_reports_that_for_a_day(tmp_path, m
         # The free pages in the file count as room, so one step is enough although the disk frees nothing.
         monkeypatch.setattr("shoal.storage.tables.database.LEAST_PAGES", 10**6)
         files.free -= 1
-        (finding,) = await eventually(reported)
+        first = await eventually(lambda: first_of(store, "s"))
         await looks(files, monkeypatch)
-        assert 0 < finding.data["count"] == await first_of(store, "s") < 10
-        assert "'s'" in finding.what
-        assert "'s'" not in (await reported(names=False))[0].what
-        assert (await store.streams.read("$retention"))[0].data["subscription"] == "mail"
-        files.free = 10**12
-        clock.advance(room.REPORTED_MS)
-        assert await reported() == []
+        assert first == await first_of(store, "s") < 10
+        (loss,) = await store.streams.read("$retention")
+        assert (loss.data["subscription"], loss.data["last_version"]) == ("mail", first - 1)
 
 
 async def test_no_hold_is_overridden_while_a_removal_would_free_nothing(tmp_path, monkeypatch):

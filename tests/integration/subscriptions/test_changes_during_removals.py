@@ -12,7 +12,7 @@ import pytest
 
 from shoal.errors import DiskFull, Unavailable
 from shoal.store.pipeline.redefinitions import Redefinitions
-from shoal.store.reads.retention_holds import lost_events
+from shoal.store.reads.loss_records import lost_events
 from shoal.types import ANY_VERSION
 from tests.support.fixtures.nodes import events, inline_dependencies, opened, small
 

@@ -14,20 +14,16 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from shoal.errors import DatabaseCorrupt, Timeout
-from shoal.model.delivery.losses import Loss
 from shoal.model.delivery.selectors import Selector, compile_selector, selects, selects_stream
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.rows import EPOCH_US, POSITION, VERSION
 from shoal.store.common.ports import Bounds, Queries
 from shoal.store.pipeline.context import StoreContext
-from shoal.types import MAX_VERSION, Event
+from shoal.types import MAX_VERSION
 
 SCAN_LIMIT: Final = 20_000
 """How many events of a stream one query reads. Appends continue between the queries."""
 PAGE: Final = Bounds(0, 0, "forward", 500, 256 * 1024)
-LOSSES: Final = "$retention"
-"""The stream that records which events were removed before a subscription had finished with them."""
-LOST: Final = "unsettled-events-removed"
 
 
 class Backlog(NamedTuple):
@@ -179,10 +175,3 @@ def may_hold(context: StoreContext) -> Callable[[str], bool]:
     )
     selectors = [compile_selector(each.definition) for each in behind]
     return lambda stream_id: any(selects_stream(each, stream_id) for each in selectors)
-
-
-def lost_events(record: Event, subscription: str) -> int:
-    """Return how many events `subscription` has lost according to `record`, an event from the `LOSSES` stream."""
-    if record.event_type != LOST or (loss := Loss.decode(record.data_raw)).subscription != subscription:
-        return 0
-    return loss.events

@@ -15,17 +15,13 @@ import logging
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
-import msgspec
-
 from shoal.base.findings import Finding
 from shoal.base.text import first_few
 from shoal.errors import ShoalError
-from shoal.model.machine.commands import Append, ProposedEvent, Write
 from shoal.model.machine.head import Head
 from shoal.model.series.roll_ups_merge import Merged
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.reads.retention_holds import LOSSES
-from shoal.types import ANY_VERSION
+from shoal.store.reads.loss_records import LOSSES, record
 
 LEFT_OUT: Final = "roll-up-fields-left-out"
 SKIPPED: Final = "roll-ups-skipped"
@@ -136,11 +132,7 @@ class RollUpReports:
         self._blocked.pop(stream_id, None)
 
     async def _record(self, event_type: str, stream_id: str, facts: dict[str, Any]) -> None:
-        context = self._context
-        data = msgspec.json.encode({"stream_id": stream_id} | facts)
-        (event_id,) = context.ids.take(1)
-        event = ProposedEvent(event_id, own_id=False, event_type=event_type, data=data)
-        await context.submit(Append(context.name, [Write(LOSSES, ANY_VERSION, [event])]), LOSSES, len(data))
+        await record(self._context, event_type, {"stream_id": stream_id} | facts)
 
 
 def _remember(known: dict[str, Any], stream_id: str, value: object) -> None:

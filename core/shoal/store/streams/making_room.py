@@ -6,9 +6,10 @@ events of every stream, and takes the oldest ones from the largest streams. The 
 
 from __future__ import annotations
 
+import logging
 from bisect import bisect_left
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from enum import IntEnum, auto
 from functools import partial
@@ -18,6 +19,7 @@ from typing import Any, NamedTuple
 from shoal.model.machine.head import Head
 from shoal.model.machine.retention_policies import gives_way
 from shoal.store.pipeline.context import StoreContext
+from shoal.store.reads.loss_records import OVERRIDDEN, KeptBy, Overridden, record
 from shoal.store.reads.retention_holds import backlogs
 from shoal.store.streams.near_limits import MOST_STREAMS, NearLimits
 from shoal.store.streams.removal_batch import RemovalBatch
@@ -25,7 +27,9 @@ from shoal.store.streams.retention_rounds import OF_ONE_STREAM
 from shoal.store.streams.scavenging import Options, Removal
 from shoal.store.streams.streams import LocalStreams
 from shoal.store.streams.surplus import expired_before_us, find_surplus
-from shoal.types import MAX_VERSION, RetentionPolicy, Scavenged, StreamInfo
+from shoal.types import MAX_VERSION, RetentionPolicy, StreamInfo
+
+_log = logging.getLogger("shoal.store")
 
 
 class Override(IntEnum):
@@ -54,10 +58,6 @@ class Spare(NamedTuple):
     def key(self) -> tuple[SpareEvents, str]:
         """What tells the stream from those of all stores."""
         return self.store, self.stream_id
-
-
-Report = Callable[[Override, str, Scavenged], None]
-"""Is told what was overridden, in which store, and what has gone."""
 
 
 def shares(streams: Sequence[tuple[int, int]], wanted_bytes: int) -> list[int]:
@@ -137,13 +137,10 @@ class SpareEvents:
 class RoomMaker:
     """One attempt to free `lack_bytes` on a disk, and `extra_bytes` too if that needs no further stage."""
 
-    def __init__(
-        self, stores: Sequence[SpareEvents], lack_bytes: int, extra_bytes: int, report: Report
-    ) -> None:
+    def __init__(self, stores: Sequence[SpareEvents], lack_bytes: int, extra_bytes: int) -> None:
         self._stores = stores
         self._wanted_bytes = lack_bytes + extra_bytes
         self._extra_bytes = extra_bytes
-        self._report = report
         self._failed: set[tuple[SpareEvents, str]] = set()
         """The streams that could not be shortened, as for lack of their archive."""
 
@@ -188,20 +185,32 @@ class RoomMaker:
         context = store.context
         batch = await RemovalBatch.begin(context)
         taken: dict[str, Spare] = {}
+        removals: dict[str, Removal] = {}
         expected_bytes = 0
         # Each share is rounded up to whole events, so the last streams may not be needed.
         while waiting and not batch.is_full and expected_bytes < self._wanted_bytes:
             spare, share_bytes = waiting.popleft()
             taken[spare.stream_id] = spare
             with suppress(*OF_ONE_STREAM):
-                expected_bytes += (await batch.add(await store.removal(spare, share_bytes, override))).bytes
+                removal = removals[spare.stream_id] = await store.removal(spare, share_bytes, override)
+                expected_bytes += (await batch.add(removal)).bytes
         results, errors = await batch.finish()
+        records: dict[str, Overridden] = {}
         for done in (each for each in results if each.events):
             self._wanted_bytes -= done.bytes
-            if gives_way(taken.pop(done.stream_id).policy, context.memory.state.policies, done.stream_id):
-                self._report(Override.OWNERS_POLICIES, context.name, done)
-            if override >= Override.SUBSCRIPTIONS:
-                self._report(override, context.name, done)
+            # A removal records the losses of subscriptions and outputs itself.
+            is_kept: dict[KeptBy, bool] = {
+                "policies": gives_way(
+                    taken.pop(done.stream_id).policy, context.memory.state.policies, done.stream_id
+                ),
+                "projections": removals[done.stream_id].passes_projection,
+                "snapshots": override is Override.SNAPSHOTS and removals[done.stream_id].passes_snapshot,
+            }
+            for kept_by in (name for name, applies in is_kept.items() if applies):
+                records.setdefault(kept_by, Overridden(kept_by, 0, done.stream_id)).events += done.events
+        for each in records.values():
+            _log.warning("store %s: %s", context.name, each)
+            await record(context, OVERRIDDEN, each)
         self._failed.update(each.key for each in taken.values())
         for error in errors.values():
             if not isinstance(error, OF_ONE_STREAM):

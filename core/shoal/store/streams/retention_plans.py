@@ -223,7 +223,9 @@ class Planner:
                 # The holders of the events that a snapshot keeps are named too.
                 beyond = max(end, found.recent)
                 versions = first, beyond, first + SEARCHED_MAX
-                unsettled = await backlogs(self._context, found.stream_id, *versions) if beyond > first else []
+                unsettled = (
+                    await backlogs(self._context, found.stream_id, *versions) if beyond > first else []
+                )
                 holding = [each for each in unsettled if each.held < beyond]
                 if 0 < end - first < due_at(last + 1 - first):
                     too_few.append(found.stream_id)

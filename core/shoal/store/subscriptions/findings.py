@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from math import inf
 
@@ -27,7 +27,7 @@ from shoal.model.machine.subscriptions import (
 from shoal.model.rows import STREAM_ID, VERSION
 from shoal.model.time.timestamps import Span
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.reads.retention_holds import LOSSES, LOST
+from shoal.store.reads.loss_records import LOSSES, LOST, OVERRIDDEN, Overridden
 from shoal.store.reads.stream_reads import read_page_within
 from shoal.store.subscriptions.lag import PAYLOAD_BYTES, PAYLOAD_ROWS
 
@@ -147,19 +147,22 @@ class RecentLosses:
         self._lock = asyncio.Lock()
         self._hours: dict[tuple[int, int], tuple[int, int]] = {}
         """Maps a subscription's `created_us` and an hour to the number of lost events, and the time of the last."""
+        self._overridden: dict[tuple[str, int], tuple[Overridden, int]] = {}
+        """The same for what a nearly full disk has cost others, by what kept the events."""
 
     async def findings(self, may_see: MaySee) -> list[Finding]:
-        """Report each subscription that has lost events, other than by an erasure."""
+        """Report each subscription that has lost events, other than by an erasure, and each overridden hold."""
         context = self._context
         store = self._context.name
         since_us = context.clock_state().reading.epoch_us - LOSS_REPORTED_US
-        if context.memory.subscriptions:
+        if context.memory.subscriptions or context.memory.state.policies:
             with suppress(TimeoutError, ShoalError):  # Usually the stream does not exist.
                 async with asyncio.timeout(READING_SECONDS), self._lock:
                     await self._read(since_us)
+        self._overridden = {key: each for key, each in self._overridden.items() if each[1] > since_us}
         self._hours = {key: lost for key, lost in self._hours.items() if lost[1] > since_us}
         counts = Counter[int]()
-        found = []
+        found = [*self._of_overridden()] if may_see("all", None) else []
         for (created_us, _), (count, _) in self._hours.items():
             counts[created_us] += count
         for name, state in context.memory.subscriptions.items():
@@ -175,6 +178,17 @@ class RecentLosses:
                     Finding("subscription-lost-events", "warning", what, remedy, name, {"count": count})
                 )
         return [each.in_store(store) for each in found]
+
+    def _of_overridden(self) -> Iterator[Finding]:
+        totals: dict[str, Overridden] = {}
+        for each, _ in self._overridden.values():
+            totals[each.kept_by] = each.after(totals.get(each.kept_by))
+        for kept_by, total in totals.items():
+            listing = command(self._context.name, "retention", "list")
+            remedy = f"Free some space, or move the data to a larger disk. {listing} shows the limits and the holders"
+            yield Finding(
+                "retention-overridden", "warning", str(total), remedy, kept_by, {"count": total.events}
+            )
 
     async def _read(self, since_us: int) -> None:
         context = self._context
@@ -195,6 +209,10 @@ class RecentLosses:
                 if state is not None and event.epoch_us >= state.created_us and not loss.erased:
                     key = state.created_us, event.clock_us // HOUR_US
                     self._hours[key] = self._hours.get(key, (0, 0))[0] + loss.events, event.clock_us
+            for event in (each for each in page.events if each.event_type == OVERRIDDEN):
+                new = event.data_as(Overridden)
+                hour = new.kept_by, event.clock_us // HOUR_US
+                self._overridden[hour] = new.after(self._overridden.get(hour, (None, 0))[0]), event.clock_us
             self._version = page.version + 1 if page.next is None else page.next
             if page.next is None:
                 return

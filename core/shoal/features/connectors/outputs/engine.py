@@ -41,7 +41,7 @@ from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal.model.receipts import Progress
 from shoal.model.rows import POSITION, Row
 from shoal.outbound.attempt import reason_for
-from shoal.store.reads.retention_holds import LOSSES, lost_events
+from shoal.store.reads.loss_records import LOSSES, lost_events
 from shoal.store.subscriptions.output_progress import OutputFeed
 from shoal.types import Event
 
