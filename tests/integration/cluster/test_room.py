@@ -23,8 +23,10 @@ async def test_a_follower_with_a_smaller_disk_overrides_a_hold_and_the_leader_re
         await store.retention.set("s", max_count=2)
         await store.retention.enforce()
         assert (await store.streams.read_page("s")).begins_at == 1
-        # This leaves enough for the journal, so the member is not full yet.
-        monkeypatch.setattr(cluster.up["n2"].node.node.dependencies.files, "free_bytes", lambda _: 36 * 2**20)
+        follower = cluster.up["n2"].node.node
+        # This leaves just enough for the journal, so the member is not full yet.
+        free_bytes = follower.config.storage.segment_bytes + follower.config.storage.reserve_bytes // 2
+        monkeypatch.setattr(follower.dependencies.files, "free_bytes", lambda _: free_bytes)
 
         async def kinds():
             found = (await leader.http.call("GET", "/v1/health")).json["findings"]
