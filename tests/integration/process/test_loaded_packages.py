@@ -40,7 +40,7 @@ async def main(place):
             await store.streams.append("b", shoal.ANY_VERSION, [shoal.NewEvent("t", {})])
             await consumer.ack(await anext(aiter(consumer)))
         await store.subscriptions.unsubscribe("s")
-        await store.streams.scavenge("a", keep_versions=5_500, require_snapshot=False)
+        await store.streams.scavenge("a", keep_versions=5_500, require_snapshot=False, force=True)
     async with shoal.open(data_dir=place) as store:
         series = await store.series("a", "n", increase=True)
         assert sum(point.count for point in series.points) == 5_500
