@@ -67,11 +67,11 @@ async def remove(node: Node, how: str) -> None:
     streams = node.store("main").streams
     if how == "cut after appends":
         await streams.append("a", ANY_VERSION, [reading(n) for n in range(500, 505)])
-        await streams.scavenge("a", before_version=103, require_snapshot=False)
+        await streams.scavenge("a", before_version=103, require_snapshot=False, force=True)
     elif how == "cut":
-        await streams.scavenge("a", before_version=95, require_snapshot=False)
+        await streams.scavenge("a", before_version=95, require_snapshot=False, force=True)
     else:
-        await streams.delete("a", hard=how == "hard")
+        await streams.delete("a", hard=how == "hard", force=True)
     if how == "recreated":
         await streams.append("a", ANY_VERSION, [reading(500)])
 

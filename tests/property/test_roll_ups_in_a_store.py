@@ -206,7 +206,7 @@ async def set_policies(store: Any, random: Random, minutes: int) -> None:
                 {"max_age_ms": random.randint(40, 75) * 86_400_000},
             ]
         )
-        await store.retention.set(pattern, roll_up_ms=roll_up_minutes * 60_000, **limit)
+        await store.retention.set(pattern, roll_up_ms=roll_up_minutes * 60_000, force=True, **limit)
 
 
 async def remove_some(store: Any, sensors: Sensors) -> None:

@@ -22,7 +22,6 @@ from shoal.storage.engine.engine import Engine
 from shoal.storage.engine.writer import Writer
 from shoal.store.local import LocalStore
 from shoal.store.pipeline.sequencer import Sequencer
-from shoal.store.streams.making_room import RoomMaker
 
 PAUSE_S: Final = 10.0
 """The longest time between two looks at the disks, which other programs may fill too."""
@@ -147,7 +146,11 @@ class Room(Job):
         if self._engine.damage or self._engine.pinned:
             is_enough = False
         else:
-            stores = [store.retention.spare_events for name, store in self._stores().items() if name in names]
+            from shoal.store.streams.making_room import RoomMaker  # late, because few nodes ever need it
+
+            stores = [
+                store.retention.spare_events() for name, store in self._stores().items() if name in names
+            ]
             is_enough = await RoomMaker(stores, lack_bytes, self._step_bytes).run()
             await self._reclaim()
         self._refusing_since_s = inf

@@ -28,12 +28,11 @@ def check_round(
         )
     for stream_id, stream in record.streams.items():
         own = [loss for loss in losses if loss.stream_id == stream_id]
-        # A full disk ends the protection of unprocessed events, but their loss must be recorded.
-        forced = {version for loss in own for version in loss.unparked} if was_full else set()
         problems = [
             next(_out_of_order(stream), None),
             _never_delivered(stream),
-            _unprotected(stream, forced),
+            # A full disk ends the protection of unprocessed events, but their loss must be recorded.
+            None if was_full else _unprotected(stream),
             _unrecorded(stream, own) if len(losses) < SURE_RECORDS else None,
         ]
         found += [f"in the ordered stream {stream_id}, {problem}" for problem in problems if problem]
@@ -70,21 +69,10 @@ def _never_delivered(stream: StreamHistory) -> str | None:
     return None
 
 
-def _unprotected(stream: StreamHistory, forced: set[int]) -> str | None:
-    """Only a parked event may be removed unprocessed, so it has failed, or has waited behind one that has."""
-    failed = {call.version for call in stream.calls if call.failed}
-    settled = set(stream.settled)
-    lost = set(_removed(stream)) - forced
-    healthy = []
-    may_be_parked = False
-    for version in range(stream.appended):
-        may_be_parked = version in failed or (may_be_parked and version - 1 not in settled)
-        if version in lost and not may_be_parked:
-            healthy.append(version)
-    if healthy:
-        return (
-            f"events were lost that had neither failed nor waited behind a parked one: {_versions(healthy)}"
-        )
+def _unprotected(stream: StreamHistory) -> str | None:
+    """No event may be removed unprocessed, not even a parked one."""
+    if lost := _removed(stream):
+        return f"events were removed before they were processed: {_versions(lost)}"
     return None
 
 

@@ -67,7 +67,7 @@ def describe_rounds(counts: RoundCounts) -> list[str]:
         "failure": counts.failures,
         "replay": counts.replays,
         "removal": counts.removed,
-        "loss of a parked event": counts.recorded,
+        "scavenge that was held back": counts.held,
     }
     if absent := [name for name, count in exercised.items() if not count]:
         lines.append(f"The ordered consumer met no {' and no '.join(absent)}. Raise --minutes to test that.")

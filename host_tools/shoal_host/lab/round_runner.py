@@ -24,6 +24,8 @@ LOSSES: Final = "$retention"
 PATIENCE_S: Final = 45.0
 """How long the subscription may stay busy before the last replay, and after it. This outlasts a consumer's timeout."""
 _STREAMS: Final = 3
+_EVENTS: Final = 1_000
+"""A round ends after about this many events, so that its record stays small."""
 _OPTIONS: Final[dict[str, Any]] = {
     "ordered": True,
     "pool_size": 2,
@@ -35,7 +37,6 @@ _FAILURES: Final = {0: 960, 1: 15, 2: 10, 4: 8, 5: 4, 9: 3}
 """How often the handler fails at an event, and the weight of each number. Four failures park the event."""
 _BATCHES: Final = (1, 1, 2, 3, 8)
 _KEPT_VERSIONS: Final = (1, 3, 10, 20, 40, 40)
-_WAIT_PROBABILITY: Final = 0.3
 _REPLAY_PROBABILITY: Final = 0.3
 _WORK_S: Final = 0.01
 _PAUSE_S: Final = 0.2
@@ -75,7 +76,7 @@ class RoundRunner:
         self._seen_parked: set[int] = set()
 
     async def run(self) -> RoundRecord:
-        """Run the round until enough is lost or the faults are healed, and return what happened."""
+        """Run the round until it is long enough, enough is lost or the faults are healed, and return what happened."""
         subscriptions = self._store.subscriptions
         subscribe = partial(subscriptions.subscribe, "event_pattern", f"{self._name}-*", self._name, _OPTIONS)
         stack = AsyncExitStack()
@@ -104,12 +105,16 @@ class RoundRunner:
         async with asyncio.TaskGroup() as group:
             for stream_id in self._record.streams:
                 group.create_task(self._write(stream_id))
-            while not self._healed.is_set() and await self._last_loss() < enough:
+            while not (self._healed.is_set() or self._is_long) and await self._last_loss() < enough:
                 await asyncio.sleep(2 * _PAUSE_S * rng.random())
                 if rng.random() < _REPLAY_PROBABILITY:
                     await self._replay()
                 await self._scavenge(rng.choice([*self._record.streams]), rng.choice(_KEPT_VERSIONS))
             self._is_ending = True
+
+    @property
+    def _is_long(self) -> bool:
+        return sum(each.appended for each in self._record.streams.values()) >= _EVENTS
 
     async def _write(self, stream_id: str) -> None:
         rng = self._rng(stream_id)
@@ -125,8 +130,6 @@ class RoundRunner:
             )
             stream.appended += len(events)
             self._position = max(self._position, done.position)
-            if rng.random() < _WAIT_PROBABILITY and await self._is_settled(done.position, stream_id):
-                stream.settled.append(stream.appended - 1)
             await asyncio.sleep(2 * _PAUSE_S * rng.random())
 
     async def _handle(self, event: Delivered) -> None:
@@ -191,9 +194,9 @@ class RoundRunner:
         record.seen_parked = len(self._seen_parked)
         record.end_us = self._now_us()
 
-    async def _is_settled(self, position: int, stream_id: str | None = None) -> bool:
+    async def _is_settled(self, position: int) -> bool:
         try:
-            await self._store.subscriptions.wait_for(self._name, position, _WAIT_MS, stream_id=stream_id)
+            await self._store.subscriptions.wait_for(self._name, position, _WAIT_MS)
         except (EventParked, Unavailable):
             return False
         return True

@@ -1,7 +1,7 @@
 """What the lab records about its ordered subscriptions.
 
 A *round* is the life of one such subscription, which has streams of its own. Only a subscription's first ten losses are
-sure to be recorded, so the lab begins a new round before it has caused that many.
+sure to be recorded, so the lab begins a new round before a full disk has caused that many.
 """
 
 from __future__ import annotations
@@ -31,13 +31,11 @@ class StreamHistory(msgspec.Struct):
 
     - `appended`: the number of events. All of them were acknowledged.
     - `calls`: the calls of the handler, in their order.
-    - `settled`: the versions for which `wait_for` returned before the next event was appended.
     - `first_version`: where the stream began at the end of the round.
     """
 
     appended: int = 0
     calls: list[HandlerCall] = []
-    settled: list[int] = []
     first_version: int = 0
 
 
@@ -74,11 +72,6 @@ class LossRecord(msgspec.Struct, frozen=True, tag_field="line", tag="loss"):
     events: int = 0
 
     @property
-    def unparked(self) -> range:
-        """The versions between which the lost events lie that were not parked."""
-        return range(self.first_version, self.last_version + 1)
-
-    @property
     def total(self) -> int:
         """The number of lost events."""
-        return self.events or len(self.unparked) + self.parked
+        return self.events or self.last_version + 1 - self.first_version + self.parked

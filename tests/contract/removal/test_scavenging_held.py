@@ -51,11 +51,11 @@ async def test_what_is_removed_by_force_is_recorded(store):
 @pytest.mark.parametrize(
     ("kind", "selector", "first"),
     [
-        ("event_type", "odd", 0),
+        ("event_type", "odd", 1),
         ("event_type", "other", 9),
         ("tags", ["n9"], 9),
-        ("tags", ["n4", "n9"], 0),
-        ("tags", {"all": ["n4", "n5"]}, 0),
+        ("tags", ["n4", "n9"], 4),
+        ("tags", {"all": ["n4", "n5"]}, 9),
         ("tags", {"all": ["n4", "n9"]}, 9),
         ("event_pattern", "s*", 0),
         ("event_pattern", "t*", 9),
@@ -64,7 +64,7 @@ async def test_what_is_removed_by_force_is_recorded(store):
         ("all", None, 0),
     ],
 )
-async def test_only_a_subscription_that_may_match_the_events_holds_them(store, kind, selector, first):
+async def test_a_subscription_holds_only_the_events_that_it_selects(store, kind, selector, first):
     await store.streams.append("s", NO_STREAM, TEN)
     await store.subscriptions.create(kind, selector, "other")
     assert (await cut(store)).first_version == first

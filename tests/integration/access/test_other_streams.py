@@ -83,6 +83,7 @@ def paged(*selections: str) -> list[Request]:
 NEW = [{"event_type": "a", "data": 1, "event_id": "other"}]
 LEASES = {"leases": ["1-1-1-1"]}
 REQUESTS: dict[str, list[Request]] = {
+    "DELETE /streams/{stream_id}": each("wait_ms=0", "force=true"),
     "GET /streams": each(
         *(
             f"limit={limit}&after={after}"

@@ -85,7 +85,7 @@ async def test_an_export_names_only_what_exists_and_the_token_may_see(centre, tm
 
 async def test_a_snapshot_that_the_file_has_is_not_called_left_out(centre, tmp_path):
     await centre.shoal("snapshot", "save", BARN, 0)
-    await centre.store.streams.scavenge(BARN, keep_versions=1)
+    await centre.store.streams.scavenge(BARN, keep_versions=1, require_snapshot=False)
     assert "snapshot" not in (await centre.shoal("export", tmp_path / "a.jsonl")).stderr
     assert "1 snapshot" in (await centre.shoal("export", tmp_path / "a.csv")).stderr
 

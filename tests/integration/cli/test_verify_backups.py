@@ -49,7 +49,7 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
             await fill(node)
             monday = await back_up(node, folder / "monday")
             await node.store("main").streams.append("a", ANY_VERSION, events(3))
-            await node.store("main").streams.delete("d")
+            await node.store("main").streams.delete("d", force=True)
             await back_up(node, folder / "tuesday", monday)
 
     asyncio.run(make())

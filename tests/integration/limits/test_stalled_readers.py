@@ -164,7 +164,7 @@ async def test_an_event_that_is_deleted_while_half_sent_ends_the_connection(
         await subscribe(node, "jobs")
         async with asked(node, path) as sock:
             await stalls.reach(1)
-            assert (await node.call("DELETE", STREAM)).status == 204
+            assert (await node.call("DELETE", f"{STREAM}?force=true")).status == 204
             await fill(node, 1, 2_000_000)
             assert await events_of(sock, 1) == []
 

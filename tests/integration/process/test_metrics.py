@@ -232,6 +232,7 @@ async def test_the_log_and_the_database_count_what_was_written(tmp_path: Path) -
         return sum(len(file.read_bytes().rstrip(b"\0")) for file in (tmp_path / "journal").iterdir())
 
     async with running_node(tmp_path) as node:
+        await node.append("first", 0)  # Without a synchronised clock, the leader adds a command to this.
         await expect(200, node, "POST", "verify")  # commits what the start has written
         before, size, began = await scrape(node), await asyncio.to_thread(journal_bytes), time.monotonic()
         await node.append("a", 1)

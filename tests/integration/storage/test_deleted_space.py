@@ -115,6 +115,7 @@ async def test_vacuum_resumes_after_a_node_was_killed(
         await fill(node)
         await node.store("main").streams.delete("gone", hard=True)
         await commit(node)
+        await node._retention.drop_now()  # Otherwise a segment could go during the copy.
         killed = await asyncio.to_thread(image, tmp_path / "live", tmp_path / "killed")
     monkeypatch.setattr(writer, "STEP_PAUSE_S", 0.001)
     async with opened(small(killed)) as node:

@@ -54,7 +54,7 @@ async def first_of(store, stream_id):
 
 async def free(node, wanted_bytes):
     """Make one attempt, and return the holds that the main store now reports as overridden."""
-    await RoomMaker([each.retention.spare_events for each in node.stores.values()], wanted_bytes, 0).run()
+    await RoomMaker([each.retention.spare_events() for each in node.stores.values()], wanted_bytes, 0).run()
     return {each.subject.removeprefix("main/"): each.data["count"] for each in await overridden(node)}
 
 

@@ -116,4 +116,4 @@ async def test_a_plan_names_every_reason_of_one_stream(store):
     await subscribe(store)
     await store.snapshots.save("s", 99, {})
     _, findings = await store.retention.explain("s")
-    assert [each.subject for each in findings] == ["main/snapshot", "main/subscription/w"]
+    assert [each.subject for each in findings] == ["main/snapshot/aggregate", "main/subscription/w"]

@@ -10,6 +10,9 @@ from shoal.errors import CLASSES, ShoalError
 from shoal.http.protocol import problems
 
 MADE_WITH = {
+    errors.EventsNeeded: lambda: errors.EventsNeeded(
+        "needed", stream_id="s", subscriptions=["a"], outputs=[]
+    ),
     errors.WrongExpectedVersion: lambda: errors.WrongExpectedVersion("a/b", -1, 7),
     errors.ConditionFailed: lambda: errors.ConditionFailed(12),
     errors.EventIdReused: lambda: errors.EventIdReused("s", "e-1"),

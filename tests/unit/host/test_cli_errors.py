@@ -137,7 +137,7 @@ def test_a_command_for_one_board_refuses_anything_but_one_address(command, urls,
 
 
 def test_url_can_be_repeated_as_the_help_describes() -> None:
-    assert "Repeat it to name several" in " ".join(run("streams", "--help").stdout.split())
+    assert "Repeat it for members of one cluster" in " ".join(run("streams", "--help").stdout.split())
     store = Recorder()
     run("append", "s", "t", "1", "--url", "http://a:1", "--url", "http://b:2", store=store)
     assert store.targets[0].urls == ("http://a:1", "http://b:2")

@@ -31,6 +31,7 @@ from typing import Any, Final, Literal
 import apsw
 import msgspec
 
+from shoal.model.machine import clock_periods
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.storage.tables import deletions_db, related_index, time_index
 from shoal.storage.tables.database import meta_digest, read_meta, read_transaction
@@ -417,7 +418,8 @@ class StoreVerifier:
     def _snapshots(self) -> Scan:
         def check(row: Sequence[Any]) -> int:
             stream_id, version, _, data, *_, digest = row
-            self._found.snapshots += 1
+            # Whether a store has this document depends on its clock, and would only puzzle the reader.
+            self._found.snapshots += stream_id != clock_periods.DOCUMENT_ID
             if row_digest(row[:-1]) != digest:
                 # The key of a snapshot may itself be altered, and then a read returns it under that key.
                 effect = Effect("altered", snapshot=(str(stream_id), int(version)))

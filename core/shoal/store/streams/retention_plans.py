@@ -41,7 +41,8 @@ from shoal.store.series.roll_up_reports import RollUpReports, blocked_note, left
 from shoal.store.series.rolling_up import try_out
 from shoal.store.streams.expiry import was_behind
 from shoal.store.streams.held_findings import held, held_by_class, held_by_subscription
-from shoal.store.streams.near_limits import MOST_STREAMS, NearLimits
+from shoal.store.streams.near_limits import NearLimits
+from shoal.store.streams.plan_efforts import PREVIEW, Effort
 from shoal.store.streams.streams import LocalStreams
 from shoal.store.streams.surplus import (
     MIN_EVENTS,
@@ -61,25 +62,6 @@ SEARCHED_MAX: Final = 100_000
 """Among how many events of a stream a plan searches for one that a subscription selects."""
 
 _NAMED_FIRST: Final = "Attend to the streams that are named, and look again"
-
-
-class Effort(NamedTuple):
-    """How far a plan goes. It examines at most `streams`, and ends after about `seconds`.
-
-    Without `amounts`, only its notes are complete. Only a `thorough` plan checks the archives, and fails at a damaged
-    stream.
-    """
-
-    streams: int
-    seconds: float
-    amounts: bool
-    thorough: bool
-
-
-PREVIEW: Final = Effort(2_000, 5.0, amounts=True, thorough=True)
-STATUS: Final = Effort(2_000, 2.0, amounts=False, thorough=True)
-REVIEW: Final = Effort(MOST_STREAMS, 600.0, amounts=False, thorough=False)
-"""Nobody waits for the review in the background, so it finds what the others do not reach."""
 
 
 def _likewise(streams: int, *, at_least: bool) -> str:

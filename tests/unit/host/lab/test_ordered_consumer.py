@@ -16,9 +16,10 @@ from tests.support.waiting import eventually
 
 
 @pytest.mark.slow
-async def test_a_new_round_begins_while_each_loss_still_gets_a_record(tmp_path, monkeypatch) -> None:
+async def test_rounds_follow_each_other_and_scavenges_take_no_parked_event(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(round_runner, "_PAUSE_S", 0.02)
     monkeypatch.setattr(round_runner, "_FAILURES", {0: 9, 9: 1})
+    monkeypatch.setattr(round_runner, "_EVENTS", 200)
     ended = []
     async with running_node(tmp_path / "data") as node, shoal.connect(node.url) as store:
         with Recorder(tmp_path / "history") as recorder:
@@ -30,9 +31,8 @@ async def test_a_new_round_begins_while_each_loss_still_gets_a_record(tmp_path, 
     assert ended == []
     assert [each for each in report.violations if "round-" in each] == []
     assert report.ordered.rounds >= 2
-    assert all(
-        (report.ordered.failures, report.ordered.scavenged, report.ordered.lost, report.ordered.recorded)
-    )
+    assert all((report.ordered.failures, report.ordered.scavenged, report.ordered.held))
+    assert (report.ordered.lost, report.ordered.recorded) == (0, 0)
 
 
 @pytest.mark.parametrize(

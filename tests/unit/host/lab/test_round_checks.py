@@ -11,13 +11,13 @@ from shoal_host.lab.round_counts import RoundCounts, count_rounds, describe_roun
 from shoal_host.lab.rounds import HandlerCall, LossRecord, RoundRecord, StreamHistory
 
 
-def round_of(calls: str, appended: int, *, first_version=0, settled=(), **more) -> RoundRecord:
+def round_of(calls: str, appended: int, *, first_version=0, **more) -> RoundRecord:
     """Return a round with one stream. In `calls`, `1!` fails at version 1, and `3/2` gets 3 while 2 is the first."""
     made = []
     for word in calls.split():
         version, _, first = word.rstrip("!").partition("/")
         made.append(HandlerCall(int(version), word.endswith("!"), int(first or 0)))
-    stream = StreamHistory(appended, made, list(settled), first_version)
+    stream = StreamHistory(appended, made, first_version)
     return RoundRecord("r", {"s": stream}, begin_us=10, end_us=20, **more)
 
 
@@ -29,14 +29,17 @@ def fault(kind: str, begin_us: int) -> FaultRecord:
     return FaultRecord(kind, "n1", (kind,), begin_us, begin_us + 1, begin_us + 2)
 
 
+FULL = [fault("full-disk", 15)]
+
+
 @pytest.mark.parametrize("calls", ["0 1 2", "0 1! 1! 1 2", "0 1 2 0 1 2", "0 1 0! 2"])
 def test_retries_and_repeats_are_allowed(calls) -> None:
     assert check_round(round_of(calls, 3, first_version=2), [], []) == []
 
 
 @pytest.mark.parametrize("recorded", [2, 4])
-def test_parked_events_may_be_removed_if_that_is_recorded(recorded) -> None:
-    assert check_round(round_of("0 1! 3/3", 4, first_version=3), [parked(recorded)], []) == []
+def test_a_full_disk_may_take_events_if_that_is_recorded(recorded) -> None:
+    assert check_round(round_of("0 1! 3/3", 4, first_version=3), [parked(recorded)], FULL) == []
 
 
 @pytest.mark.parametrize("calls", ["0 2 1", "0 1! 2 1", "0 1! 2! 1 2", "0 1! 2/1 1"])
@@ -46,7 +49,7 @@ def test_an_event_must_not_pass_a_stored_one(calls) -> None:
 
 
 def test_a_later_removal_does_not_excuse_passing_an_event() -> None:
-    (found,) = check_round(round_of("0! 2/1", 3, first_version=2), [parked(2)], [])
+    (found,) = check_round(round_of("0! 2/1", 3, first_version=2), [parked(2)], FULL)
     assert "while version 1 was stored" in found
 
 
@@ -67,39 +70,32 @@ def test_a_stored_event_must_be_processed_whatever_is_recorded(calls, words) -> 
     "losses", [[], [parked(1)], [parked(2, subscription="x")], [parked(2, stream_id="x")]]
 )
 def test_each_loss_must_be_recorded(losses) -> None:
-    (found,) = check_round(round_of("0! 2/2", 3, first_version=2), losses, [])
+    (found,) = check_round(round_of("0! 2/2", 3, first_version=2), losses, FULL)
     assert "but more were removed unprocessed: 2 between the versions 0 and 1" in found
 
 
 @pytest.mark.parametrize(("records", "violations"), [(9, 1), (10, 0)])
 def test_a_crash_may_lose_the_record_of_a_loss_only_after_the_tenth(records, violations) -> None:
     others = [parked(1, stream_id="x")] * records
-    assert len(check_round(round_of("0! 1/1", 2, first_version=1), others, [])) == violations
+    assert len(check_round(round_of("0! 1/1", 2, first_version=1), others, FULL)) == violations
 
 
-@pytest.mark.parametrize(
-    ("calls", "settled"), [("0 2/2 3", ()), ("0 2/2! 2/2 3", ()), ("0! 0 2/2 3", (0,))], ids=str
-)
-def test_a_healthy_event_must_not_be_lost_even_with_a_record(calls, settled) -> None:
-    (found,) = check_round(round_of(calls, 4, first_version=2, settled=settled), [parked(1)], [])
-    assert found.endswith("neither failed nor waited behind a parked one: version 1")
-
-
-def test_an_event_may_stay_parked_behind_one_that_was_replayed() -> None:
-    assert check_round(round_of("0! 0 2/2", 3, first_version=2), [parked(1)], []) == []
+@pytest.mark.parametrize("calls", ["0 2/2 3", "0 1! 1! 2/2 3"], ids=["healthy", "parked"])
+def test_an_event_must_not_be_lost_even_with_a_record(calls) -> None:
+    (found,) = check_round(round_of(calls, 4, first_version=2), [parked(1)], [])
+    assert found.endswith("removed before they were processed: version 1")
 
 
 @pytest.mark.parametrize(
     ("during", "loss", "violations"),
     [
         (fault("full-disk", 15), LossRecord("r", "s", 1, 1), 0),
-        (fault("full-disk", 15), parked(1), 1),
         (fault("full-disk", 5), LossRecord("r", "s", 1, 1), 1),
         (fault("full-disk", 25), LossRecord("r", "s", 1, 1), 1),
         (fault("kill", 15), LossRecord("r", "s", 1, 1), 1),
     ],
 )
-def test_only_a_full_disk_excuses_the_recorded_loss_of_a_healthy_event(during, loss, violations) -> None:
+def test_only_a_full_disk_excuses_a_recorded_loss(during, loss, violations) -> None:
     assert len(check_round(round_of("0 2/2", 3, first_version=2), [loss], [during])) == violations
 
 
@@ -137,7 +133,7 @@ def test_what_was_exercised_is_counted() -> None:
 
 def test_a_run_that_exercised_nothing_says_so() -> None:
     said = describe_rounds(count_rounds([round_of("0", 1)], []))
-    assert "met no failure and no replay and no removal and no loss of a parked event" in said[-1]
+    assert "met no failure and no replay and no removal and no scavenge that was held back" in said[-1]
 
 
 def test_a_history_file_is_checked_again_with_its_rounds(tmp_path) -> None:
