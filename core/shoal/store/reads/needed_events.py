@@ -14,16 +14,18 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from shoal.errors import DatabaseCorrupt, Timeout
-from shoal.model.delivery.delivery import Delivery
 from shoal.model.delivery.losses import Loss
 from shoal.model.delivery.selectors import compile_selector, selects
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.rows import POSITION, VERSION, Row
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.retention_holds import PAGE, SCAN_LIMIT, backlogs
+
+if TYPE_CHECKING:
+    from shoal.model.delivery.delivery import Delivery
 
 COUNTING_MS: Final = 2_000
 """How long a removal may wait for the exact count. The rest is estimated."""

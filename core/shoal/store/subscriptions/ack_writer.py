@@ -15,15 +15,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from shoal.base.futures import fail, resolve
 from shoal.errors import NotFound, ShoalError
-from shoal.model.delivery.delivery import Delivery
 from shoal.model.delivery.settlement import Settlement
 from shoal.model.machine.commands import Settle
 from shoal.store.common.loop import Timer
 from shoal.store.pipeline.context import StoreContext
+
+if TYPE_CHECKING:
+    from shoal.model.delivery.delivery import Delivery
 
 # These estimate the size of a command: a fixed part, and a part for each position that it lists.
 COMMAND_BYTES = 64

@@ -11,9 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from math import inf
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from shoal.model.delivery.delivery import Delivery
+if TYPE_CHECKING:
+    from shoal.model.delivery.delivery import Delivery
+
 
 STALLED_MS: Final = 300_000
 RECONNECT_MS: Final = 60_000

@@ -14,9 +14,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
 
 from shoal.errors import DatabaseCorrupt
-from shoal.model.delivery.delivery import Delivery
 from shoal.model.delivery.selectors import compile_selector, selects
 from shoal.model.delivery.window import LEASED, Item
 from shoal.model.machine.commands import Definition
@@ -28,6 +28,9 @@ from shoal.store.subscriptions.parked import ParkedTable
 from shoal.store.subscriptions.source import AHEAD_BYTES, EventCursor
 from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.types import Delivered
+
+if TYPE_CHECKING:
+    from shoal.model.delivery.delivery import Delivery
 
 CHECKPOINT_LAG_POSITIONS = 100_000
 """Save the checkpoint once it is this many positions behind, to limit the events rescanned after a restart."""

@@ -7,11 +7,11 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from math import inf
+from typing import TYPE_CHECKING
 
 from shoal.base.findings import Finding, command, label, parked_events
 from shoal.base.text import counted, escape_controls
 from shoal.errors import ShoalError
-from shoal.model.delivery.delivery import Delivery
 from shoal.model.delivery.losses import Loss
 from shoal.model.delivery.window import HOLDING_FAILURES
 from shoal.model.encoding.values import exact_value
@@ -30,6 +30,9 @@ from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.loss_records import LOSSES, LOST, OVERRIDDEN, Overridden
 from shoal.store.reads.stream_reads import read_page_within
 from shoal.store.subscriptions.lag import PAYLOAD_BYTES, PAYLOAD_ROWS
+
+if TYPE_CHECKING:
+    from shoal.model.delivery.delivery import Delivery
 
 APPLYING_SECONDS = 0.2
 READING_SECONDS = 1

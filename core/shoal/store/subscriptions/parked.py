@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager, nullcontext
+from typing import TYPE_CHECKING
 
 from shoal.errors import InvalidRequest
-from shoal.model.delivery.delivery import Delivery
 from shoal.model.machine.commands import Parked, ReplayParked, Settle
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.rows import STREAM_ID, Row
@@ -15,6 +15,9 @@ from shoal.store.common.checks import check_range
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.subscriptions.ack_writer import COMMAND_BYTES, POSITION_BYTES, AckWriter
 from shoal.types import MAX_VERSION, ParkedEvent, ParkedPage
+
+if TYPE_CHECKING:
+    from shoal.model.delivery.delivery import Delivery
 
 REPLAY_ROWS = 1_000
 CLEAR_STREAMS = 4_096

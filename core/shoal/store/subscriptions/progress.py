@@ -11,13 +11,12 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import chain
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
 from shoal.base.findings import Finding
 from shoal.errors import DatabaseCorrupt, ShoalError
-from shoal.model.delivery.delivery import Delivery
 from shoal.model.delivery.selectors import selects_stream
 from shoal.model.machine.subscription_options import retries_without_end
 from shoal.model.machine.subscriptions import (
@@ -28,7 +27,6 @@ from shoal.model.machine.subscriptions import (
 )
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.retention_holds import is_stalled
-from shoal.store.subscriptions.dispatcher import Dispatcher
 from shoal.store.subscriptions.findings import MaySee, RecentLosses, Retries, find_parked
 from shoal.store.subscriptions.lag import Lag
 from shoal.store.subscriptions.projection_progress import ProjectionProgress
@@ -36,6 +34,10 @@ from shoal.store.subscriptions.requests import require_same, state_of
 from shoal.store.subscriptions.stalls import Stalls
 from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.types import MAX_VERSION, SubscriptionStats
+
+if TYPE_CHECKING:
+    from shoal.model.delivery.delivery import Delivery
+    from shoal.store.subscriptions.dispatcher import Dispatcher
 
 SCAN_LIMIT = 100_000
 """The maximum number of payloads that one call inspects while counting subscription lag."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -21,9 +21,11 @@ from shoal.model.rows import EPOCH_US, EVENT_TYPE, POSITION, STREAM_ID, VERSION,
 from shoal.store.common.ports import Bounds
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.stream_reads import find_head
-from shoal.store.subscriptions.dispatcher import Dispatcher
 from shoal.store.subscriptions.lag import PAYLOAD_BYTES, PAYLOAD_ROWS
 from shoal.store.subscriptions.source import matching_rows
+
+if TYPE_CHECKING:
+    from shoal.store.subscriptions.dispatcher import Dispatcher
 
 SEARCH_MS: Final = 3_000
 """How long a change of the selector may search for passed events. Acknowledgements wait meanwhile."""

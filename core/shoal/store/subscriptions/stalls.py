@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from math import inf
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from shoal.base.findings import Finding, command, label
 from shoal.errors import ShoalError
@@ -20,9 +20,11 @@ from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.rows import CLOCK_US
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.subscriptions.activity import STALLED_MS
-from shoal.store.subscriptions.dispatcher import Dispatcher
 from shoal.store.subscriptions.findings import READING_SECONDS
 from shoal.store.subscriptions.lag import PAYLOAD_BYTES, PAYLOAD_ROWS, Lag
+
+if TYPE_CHECKING:
+    from shoal.store.subscriptions.dispatcher import Dispatcher
 
 STALL_SEARCHES: Final = 4
 """A check for a stall spends at most this many database searches on finding the next unsettled event."""

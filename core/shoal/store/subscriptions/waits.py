@@ -12,6 +12,7 @@ settles an event, so the second needs a query of its own. Any member can wait, b
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 from shoal.errors import EventParked
 from shoal.model.delivery.settlement import NODE_STOPPED
@@ -24,11 +25,13 @@ from shoal.store.api import SubscriptionCheck as Check
 from shoal.store.common.checks import check_range
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.subscriptions import parked
-from shoal.store.subscriptions.dispatcher import Dispatcher
 from shoal.store.subscriptions.progress import COUNTING_STEPS, Progress
 from shoal.store.subscriptions.requests import require_current, require_same, state_of
 from shoal.store.subscriptions.waiters import Waiters
 from shoal.types import MAX_VERSION
+
+if TYPE_CHECKING:
+    from shoal.store.subscriptions.dispatcher import Dispatcher
 
 
 class Waits:
