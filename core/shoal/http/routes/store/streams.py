@@ -38,6 +38,8 @@ from shoal.http.protocol.params import (
     Version,
 )
 from shoal.http.protocol.routing import Response, RouteTable
+from shoal.http.routes.store.scavenging import HIDDEN
+from shoal.http.routes.store.subscriptions import own_names
 from shoal.model import event_json
 from shoal.types import CBOR, JSON, MAX_VERSION, Direction, EventFilter, StreamInfo, StreamPage, StreamsPage
 
@@ -348,15 +350,34 @@ async def delete(call: Call, query: Deletion) -> web.StreamResponse:
     expected = preconditions.single_expected_version(
         query.expected_version, preconditions.expected_by_header(call)
     )
-    await call.store.streams.delete_within(
-        query.wait_ms,
-        call.stream_id,
-        expected,
-        hard=query.hard,
-        force=query.force,
-        handler_of=query.handler_of,
-    )
+    try:
+        await call.store.streams.delete_within(
+            query.wait_ms,
+            call.stream_id,
+            expected,
+            hard=query.hard,
+            force=query.force,
+            handler_of=query.handler_of,
+        )
+    except EventsNeeded as refusal:
+        raise await _without_other_names(call, refusal) from None
     return web.Response(status=204)
+
+
+async def _without_other_names(call: Call, refusal: EventsNeeded) -> EventsNeeded:
+    """Return the refusal without the subscriptions and outputs that the token may not use."""
+    if not call.access.patterns:
+        return refusal
+    known = await own_names(call)
+    own = [name for name in refusal.subscriptions if name in known]
+    if own == refusal.subscriptions and not refusal.outputs:
+        return refusal
+    return EventsNeeded(
+        f"stream {refusal.stream_id!r} was not deleted, because its events are still needed by "
+        f"{', '.join([*map(repr, own), HIDDEN])}. Delete it again later, or force the delete to lose them",
+        stream_id=refusal.stream_id,
+        subscriptions=[*own, HIDDEN],
+    )
 
 
 async def _with_body(call: Call, query: Deletion, raw: bytes) -> Deletion:
