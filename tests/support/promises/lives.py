@@ -180,8 +180,14 @@ def _add_end_of_lease(history: History, life: Life, handout: Handout) -> None:
             if before.did("retry", "park") and failure.began > pull.ended:
                 handout.revoked_by = min(handout.revoked_by, failure.ended)
         answered_by = answer.ended if (answer := before.did("ack", "skip", "retry", "park")) else NEVER
-        if before.consumer == handout.consumer and pull.began < before.may_time_out < answered_by:
-            handout.may_be_revoked = min(handout.may_be_revoked, before.may_time_out)
+        # A lease begins at some moment of its pull, so it times out between two ticks.
+        timed_out_by = history.after(int(before.pull.ended), options.ack_timeout_ms)
+        if (
+            before.consumer == handout.consumer
+            and pull.began < timed_out_by
+            and before.may_time_out < answered_by
+        ):
+            handout.may_be_revoked = min(handout.may_be_revoked, max(pull.began, before.may_time_out))
 
 
 def earlier_handouts(life: Life) -> Iterator[Handout]:

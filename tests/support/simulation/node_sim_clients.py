@@ -328,6 +328,7 @@ class Consumers:
         while not until():
             await asyncio.sleep(rng.random() * 2 * pause_s)
             begun_us = client_network.now_us()
+            holders = {**self.holders}
             try:
                 events, term = await client_network.call(host, partial(self._pull, consumer, received))
             except NotFound:
@@ -340,7 +341,7 @@ class Consumers:
             client_network.trace(
                 f"{consumer} {host.board} pulled {[e.position for e in events]} in term {term}"
             )
-            self._check_invariants(events, consumer, term, begun_us)
+            self._check_invariants(events, consumer, term, begun_us, holders)
             received = events[-1].lease if events else received
             if events and (self.careful or rng.random() < 0.9):
                 count = len(events) if self.careful else rng.randint(1, len(events))
@@ -351,7 +352,14 @@ class Consumers:
         events = await node.store(STORE).subscriptions.pull(self.name, 20, 100, consumer, received=received)
         return events, term
 
-    def _check_invariants(self, events: list[Delivered], consumer: str, term: int, begun_us: int) -> None:
+    def _check_invariants(
+        self,
+        events: list[Delivered],
+        consumer: str,
+        term: int,
+        begun_us: int,
+        earlier_holders: dict[int, tuple[str, int]],
+    ) -> None:
         settled = max((c for at, of, c in self.acked if at < begun_us and of < term), default=0)
         for event in events:
             self.holders[event.position] = consumer, term
@@ -362,7 +370,8 @@ class Consumers:
             if event.position <= settled:
                 self._violated(f"{event.position} was delivered in term {term}, settled was {settled}")
             unacked = [p for v, p in places.items() if v < event.version and p not in self.acking]
-            before = [p for p in unacked if self.holders[p] != (consumer, term)]
+            # A lease can time out after this pull was served, and the next holder's response can overtake this one.
+            before = [p for p in unacked if (consumer, term) not in (self.holders[p], earlier_holders.get(p))]
             if before and event.stream_id != DELETED:
                 self._violated(f"{event.stream_id}@{event.version} was delivered before {before} was acked")
 
