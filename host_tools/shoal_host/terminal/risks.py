@@ -84,7 +84,7 @@ def warn_and_ask(
     if warnings and not yes and not can_ask():
         # The error has the warnings, because it must be alone on stderr with --json.
         dangers = "; ".join(each.removesuffix(".") for each in warnings)
-        raise Failure(f"{dangers}. So {declined}: to go on anyway, pass --yes")
+        raise Failure(f"{dangers}. So {declined}: to continue anyway, pass --yes")
     warn(warnings)
     if warnings and not yes and not ask_yes_no(question):
         raise Failure(declined)

@@ -21,7 +21,7 @@ SHIPPED = NewEvent("shipped", {})
 
 @pytest.fixture
 def waits(monkeypatch):
-    """Returns a function that ends the time of all deletes, which otherwise wait for ever."""
+    """Returns a function that ends the time of all deletes, which otherwise never end."""
     monkeypatch.setattr(DeleteWait, "is_over", False)
     return lambda: monkeypatch.setattr(DeleteWait, "is_over", True)
 

@@ -23,9 +23,9 @@ def held(stream_id: str, subject: str, why: str, remedy: str, release: str | Non
 def held_by_subscription(store: str, stream_id: str, backlog: Backlog) -> Finding:
     """Report a subscription, an output or a followed projection that holds events."""
     state = backlog.state
-    group, name, verb = "subscription", state.name, "delete"
-    if state.owner is Owner.OUTPUT:
-        group, name, verb = "output", output_name(state), "remove"
+    is_output = state.owner is Owner.OUTPUT
+    group = "output" if is_output else "subscription"
+    name = output_name(state) if is_output else state.name
     holder = (
         f"projection {name.removeprefix(PROJECTION_PREFIX)!r}" if state.is_projection else f"{group} {name!r}"
     )
@@ -34,10 +34,9 @@ def held_by_subscription(store: str, stream_id: str, backlog: Backlog) -> Findin
         remedy = f"Correct the cause, and run {command(store, group, 'replay', name)}"
         release = f"To give up the parked events, run {command(store, group, 'skip', name)}"
         return held(stream_id, f"{subject}/parked", f"{holder} has parked them", remedy, release)
-    release = (
-        f"If nothing needs {holder} any more, release its events with {command(store, group, verb, name)}"
-    )
-    why = f"{holder} has not {'sent' if state.owner is Owner.OUTPUT else 'processed'} them"
+    remove = command(store, group, "remove" if is_output else "delete", name)
+    release = f"If nothing needs {holder} any more, release its events with {remove}"
+    why = f"{holder} has not {'sent' if is_output else 'processed'} them"
     return held(stream_id, subject, why, "Let it catch up", release).due_to(cause_of_delay(store, state))
 
 

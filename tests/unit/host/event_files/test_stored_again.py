@@ -119,7 +119,7 @@ def test_a_file_on_standard_input_is_compared_too() -> None:
     shoal("append", "s", "t", *options, stdin="c\n1\n2\n")
     refusal = shoal("append", "s", "other", *options, stdin="c\n1\n2\n", code=1).stderr
     assert "would store rows again" in refusal
-    assert "nothing was appended: to go on anyway, pass --yes" in refusal
+    assert "nothing was appended: to continue anyway, pass --yes" in refusal
     assert len(shoal.json("read", "s")["events"]) == 2
 
 
