@@ -72,7 +72,8 @@ async def follow(advice: str, cluster, nats) -> None:
     if result.exit_code:
         assert "choose another --cluster-id" in " ".join(result.output.split())
         cluster.settings["cluster_id"] = "other"
-        result = await asyncio.to_thread(run, *restore, "--cluster-id", "other")
+        restore[restore.index("--cluster-id") + 1] = "other"
+        result = await asyncio.to_thread(run, *restore)
     assert result.exit_code == 0, result.output
 
 
