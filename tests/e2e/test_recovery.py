@@ -274,7 +274,7 @@ def follow_manual(site, title):
 
 
 def soft_delete(site):
-    site.make_mistake("shoal delete orders", "deleted stream 'orders'")
+    site.make_mistake("shoal delete orders --force", "deleted stream 'orders'")
     follow_manual(site, "A deleted stream")
     assert re.fullmatch(UNDO_WARNINGS, site.notes)
     return {}
@@ -282,7 +282,7 @@ def soft_delete(site):
 
 def soft_delete_and_newer_events(site):
     before = site.events("orders")
-    site.make_mistake("shoal delete orders", "deleted stream 'orders'")
+    site.make_mistake("shoal delete orders --force", "deleted stream 'orders'")
     site.store("orders", [9000])
     follow_manual(site, "A deleted stream with newer events")
     assert re.fullmatch(UNDO_WARNINGS, site.notes)
