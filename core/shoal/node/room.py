@@ -25,8 +25,11 @@ from shoal.store.pipeline.sequencer import Sequencer
 
 PAUSE_S: Final = 10.0
 """The longest time between two looks at the disks, which other programs may fill too."""
-COPIES: Final = 4
-"""For a while, an append takes its size in the journal, the WAL and the database, and once more for its indexes."""
+COMMIT_FACTOR: Final = 6
+"""A commit needs up to this many times the size of its entries.
+
+With their indexes, events of just over half a page take almost three times their size, in the WAL and in the database.
+"""
 REST_FACTOR: Final = 20
 """After an attempt that has not freed enough, the node rests this many times as long, unless the room shrinks."""
 QUOTA_S: Final = 3 * RETRY_S
@@ -125,7 +128,7 @@ class Room(Job):
                 disks = await self._disks()
         # Appends that use up the margin wait for the next look. If nothing more can go, they fill the disk as usual.
         spare_bytes = min((each.room_bytes for each in disks), default=0) - self._least_bytes
-        most_bytes = (max(0, spare_bytes) + 2 * self._step_bytes) / COPIES
+        most_bytes = (max(0, spare_bytes) + 2 * self._step_bytes) / (1 + COMMIT_FACTOR)
         self._allowance.grant(most_bytes / 2, most_bytes)
 
     def _lack_bytes(self, disk: _Disk) -> int:
@@ -162,7 +165,8 @@ class Room(Job):
 
     async def _reclaim(self) -> None:
         self._flush()
-        await self._writer.reclaim_now(self._step_bytes)
+        # A commit replaces the estimate for its entries by what they really take, so that no event goes for a guess.
+        await self._writer.reclaim_now(self._step_bytes // COMMIT_FACTOR)
         await self._journal_retention.drop_now()
 
     async def _disks(self) -> list[_Disk]:
@@ -182,8 +186,7 @@ class Room(Job):
             room_bytes = self._files.free_bytes(databases[0].path.parent) + sum(
                 each.free_bytes for each in databases
             )
-            # A commit writes its rows to the WAL, and a checkpoint then writes them again.
-            room_bytes -= 2 * engine.bytes_pending
+            room_bytes -= COMMIT_FACTOR * engine.bytes_pending
             if device == self._data_dir.stat().st_dev:
                 room_bytes -= self._free_space.missing_reserve_bytes
             disks.append(_Disk(tuple(names), room_bytes))
