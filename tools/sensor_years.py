@@ -14,14 +14,17 @@ import sys
 import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass
+from math import inf
 from pathlib import Path
 from random import Random
 from typing import Any, Final, NamedTuple
+from unittest.mock import patch
 
 from shoal.config import Config
 from shoal.model.machine.deleted_ids import KNOWN_IDS
 from shoal.node.node import Dependencies, Node
 from shoal.storage.series.summaries_db import FILE_BYTES
+from shoal.store import retention
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent, StreamWrite
 from shoal_host.bench.scenarios.roll_ups import selected, table_bytes
@@ -66,7 +69,9 @@ def live(plan: Plan, data_dir: Path, on_day: Callable[[int, int], None]) -> list
     Raises AssertionError if a series over all years lacks a reading.
     """
     clock = FakeClock()
-    with asyncio.Runner(loop_factory=lambda: FakeTimeLoop(clock)) as runner:
+    # The hourly trials of roll-ups write nothing, and would take most of the time.
+    without_trials = patch.object(retention, "TRIALS_S", inf)
+    with without_trials, asyncio.Runner(loop_factory=lambda: FakeTimeLoop(clock)) as runner:
         return runner.run(_simulate(plan, data_dir, clock, on_day))
 
 
