@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -14,17 +13,10 @@ import shoal
 from shoal.config import Config, StorageConfig
 from shoal.errors import DiskFull
 from shoal.types import ANY_VERSION, NewEvent, StreamWrite
+from tests.support.disk.tmpfs import run_on_tmpfs
 
 MIB = 1024 * 1024
 START_US = 19_000 * 86_400_000_000
-MOUNTED = (
-    "unshare",
-    "--map-root-user",
-    "--mount",
-    "sh",
-    "-c",
-    'mount -t tmpfs -o size=14m none "$0" && exec "$@"',
-)
 
 
 async def fill_and_free(directory: Path, how: str) -> None:
@@ -82,17 +74,7 @@ def database_bytes(directory: Path) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["policy", "scavenge"])
 def test_a_removal_with_roll_ups_frees_a_full_disk(tmp_path: Path, how: str) -> None:
-    try:
-        subprocess.run([*MOUNTED, tmp_path, "true"], check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip("this system lets no process mount a tmpfs in a namespace of its own")
-    done = subprocess.run(
-        [*MOUNTED, tmp_path, sys.executable, __file__, tmp_path / "data", how],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
+    run_on_tmpfs(tmp_path, "14m", "-m", __name__, tmp_path / "data", how)
 
 
 if __name__ == "__main__":

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import subprocess
 import sys
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -26,20 +25,13 @@ from shoal.store.streams.making_room import RoomMaker, shares
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent, StreamWrite
 from tests.support.archives import disk, with_archives
+from tests.support.disk.tmpfs import run_on_tmpfs
 from tests.support.fixtures.nodes import SEGMENT, opened, small
 from tests.support.processes.shoald import Shoald, free_port
 from tests.support.waiting import eventually
 
 KB = 1_000
 MIB = 1024 * 1024
-MOUNTED = (
-    "unshare",
-    "--map-root-user",
-    "--mount",
-    "sh",
-    "-c",
-    'mount -t tmpfs -o size=40m none "$0" && exec "$@"',
-)
 
 
 async def fill(store, stream_id, count, size=10 * KB):
@@ -278,12 +270,7 @@ async def fill_three_times(directory: Path, shape: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("shape", ["pictures", "readings"])
 def test_a_small_disk_with_a_dead_output_takes_appends_through_three_fillings(tmp_path, shape):
-    try:
-        subprocess.run([*MOUNTED, tmp_path, "true"], check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip("this system lets no process mount a tmpfs in a namespace of its own")
-    module = "tests.integration.storage.test_making_room"
-    subprocess.run([*MOUNTED, tmp_path, sys.executable, "-m", module, tmp_path, shape], check=True)
+    run_on_tmpfs(tmp_path, "40m", "-m", __name__, tmp_path, shape)
 
 
 if __name__ == "__main__":
