@@ -5,7 +5,6 @@ import os
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
@@ -33,22 +32,15 @@ def call(port: int, method: str, path: str, body: object = None, key: UUID | Non
 
 
 @contextmanager
-def started(port: int, environ: dict[str, str], *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a module until the block ends, which begins once the module listens."""
+def started(environ: dict[str, str], *arguments: str, **options: Any) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a module until the block ends."""
+    command = [sys.executable, "-m", *arguments]
     above_the_package = Path(__file__).parents[__name__.count(".")]
-    with subprocess.Popen([sys.executable, "-m", *arguments], cwd=above_the_package, env=environ) as process:  # noqa: S603 - our own
+    with subprocess.Popen(command, cwd=above_the_package, env=environ, **options) as process:  # noqa: S603 - our own
         try:
-            while not listens(port):
-                assert process.poll() is None
-                time.sleep(0.05)
             yield process
         finally:
             process.terminate()
-
-
-def listens(port: int) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 @pytest.fixture
@@ -56,20 +48,22 @@ def workers(tmp_path: Path) -> Iterator[dict[int, subprocess.Popen[bytes]]]:
     """Each worker has its own port, so that a test can choose between them."""
     if not (find_spec("fastapi") and find_spec("uvicorn")):
         pytest.skip("install fastapi and uvicorn")
-    with ExitStack() as stack:
-        node, *ports = (
-            stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(3)
-        )
     environ = {name: value for name, value in os.environ.items() if not name.startswith("SHOAL_")}
     with ExitStack() as stack:
-        stack.enter_context(
-            started(
-                node, environ, "shoal", "--data-dir", str(tmp_path / "node"), "--listen", f"127.0.0.1:{node}"
-            )
-        )
-        environ |= {"SHOAL_URL": f"http://127.0.0.1:{node}", "SHOP_DATA": str(tmp_path)}
-        server = ("uvicorn", f"{__package__}.web:app", "--no-access-log", "--port")
-        yield {port: stack.enter_context(started(port, environ, *server, str(port))) for port in ports}
+        arguments = ("shoal", "--data-dir", str(tmp_path / "node"), "--listen", "127.0.0.1:0")
+        node = stack.enter_context(started(environ, *arguments, stdout=subprocess.PIPE))
+        assert node.stdout
+        url = node.stdout.readline().decode().removeprefix("shoald ready on ").split()[0]
+        environ |= {"SHOAL_URL": url, "SHOP_DATA": str(tmp_path)}
+        running = {}
+        for _ in range(2):
+            # The worker inherits the socket, because another program could take a port that is closed in between.
+            with socket.create_server(("127.0.0.1", 0)) as listener:
+                fd, port = listener.fileno(), listener.getsockname()[1]
+                arguments = ("uvicorn", f"{__package__}.web:app", "--no-access-log", "--fd", str(fd))
+                running[port] = stack.enter_context(started(environ, *arguments, pass_fds=[fd]))
+            assert call(port, "GET", "/sales") == (200, {})
+        yield running
 
 
 def test_each_worker_shows_at_once_what_the_other_has_acknowledged(

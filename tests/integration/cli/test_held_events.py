@@ -12,8 +12,9 @@ from shoal import ANY_VERSION, NewEvent, connect
 from shoal.model.reads.selection import Selection
 from shoal.store import retention
 from shoal.store.common.projection_reports import ProjectionReport
+from shoal_host.local.cluster_layout import free_port
 from tests.integration.cli.test_cluster import shoal
-from tests.integration.cli.test_status import closed_port, node  # noqa: F401 - a fixture
+from tests.integration.cli.test_status import node  # noqa: F401 - a fixture
 from tests.support.waiting import equal_to, eventually
 
 # ruff: noqa: F811 - the argument is the imported fixture
@@ -47,7 +48,7 @@ async def park_everything(store, _node):
 
 
 async def lose_an_outputs_target(_store, node):
-    target = f"shoal+http://127.0.0.1:{closed_port()}"
+    target = f"shoal+http://127.0.0.1:{free_port()}"
     assert (await node.call("PUT", "/v1/outputs/office", {"url": target})).status < 300
 
 

@@ -22,6 +22,7 @@ from shoal.model.machine.feature_levels import LevelStatus
 from shoal.node.feature_level import FeatureLevel
 from shoal.node.node import Node
 from shoal_host.group import SECTIONS, main
+from shoal_host.local.cluster_layout import free_port
 from tests.integration.cli.test_cluster import shoal
 from tests.integration.cluster.test_witness import site
 from tests.support.fixtures import tokens
@@ -59,11 +60,6 @@ async def report(url: str, *more: str, code: int = 0) -> Any:
 
 def whats(found: list[dict[str, str]]) -> list[str]:
     return [each["what"] for each in found]
-
-
-def closed_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
 
 
 def test_the_help_begins_with_five_commands_and_lists_alarms_with_sensors():
@@ -121,7 +117,7 @@ async def test_each_problem_is_named_once_with_a_remedy_and_as_plain_text(node):
         await set_alarm(node, "hot", HOT, hook.url)
         await measure(node, "oven%5Bred%5D", 31)
         await shown(node, "hot", "delivery_error")
-        broker = {"url": f"mqtt://127.0.0.1:{closed_port()}", "topics": ["a/#"]}
+        broker = {"url": f"mqtt://127.0.0.1:{free_port()}", "topics": ["a/#"]}
         assert (await node.call("PUT", "/v1/inputs/home", broker)).status < 300
         await eventually(lambda: node.call("GET", "/v1/health"), lambda reply: reply.json["problems"])
         found = await report(node.url, code=1)
@@ -237,7 +233,7 @@ async def test_other_stores_are_checked_only_with_the_option(node):
 
 
 async def test_a_node_that_cannot_be_reached_is_told_apart(node):
-    dead = f"http://127.0.0.1:{closed_port()}"
+    dead = f"http://127.0.0.1:{free_port()}"
     result = await shoal("status", "--url", dead, "--json", code=5)
     assert (result.stdout, json.loads(result.stderr)["error"]["code"]) == ("", "unreachable")
     (problem,) = (await report(dead, "--url", node.url, code=1))["problems"]

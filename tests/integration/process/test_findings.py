@@ -17,8 +17,9 @@ from shoal.http.routes.admin import operations
 from shoal.http.single_node import SingleNode
 from shoal.node.node import Node
 from shoal.store import retention
+from shoal_host.local.cluster_layout import free_port
 from tests.integration.cli.test_cluster import shoal
-from tests.integration.cli.test_status import board, closed_port, node, report  # noqa: F401 - fixtures
+from tests.integration.cli.test_status import board, node, report  # noqa: F401 - fixtures
 from tests.support.fixtures import tokens
 from tests.support.fixtures.alarms import HOT, measure, set_alarm
 from tests.support.fixtures.http_node import HttpNode, running_node
@@ -57,7 +58,7 @@ async def test_all_reports_agree_and_problems_keeps_its_meaning(node):
         await park(store, "orders")
     await findings(node, "alarm-firing", "subscription-parked")
     assert (await node.call("GET", "/v1/health")).json["problems"] == []
-    await node.call("PUT", "/v1/inputs/home", {"url": f"mqtt://127.0.0.1:{closed_port()}", "topics": ["a"]})
+    await node.call("PUT", "/v1/inputs/home", {"url": f"mqtt://127.0.0.1:{free_port()}", "topics": ["a"]})
     found = await findings(node, "alarm-firing", "subscription-parked", "connector-failing")
     metrics, status = await text_of(node, "/metrics"), (await report(node.url, code=1))["problems"]
     steps = json.loads((await shoal("doctor", "--url", node.url, "--json")).stdout)["steps"]

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import socket
 
 import aiohttp
 import cbor2
@@ -28,6 +27,7 @@ from shoal.errors import (
     WrongExpectedVersion,
 )
 from shoal.types import ANY_VERSION, Condition, EventFilter, NewEvent, Query, QueryItem, StreamWrite
+from shoal_host.local.cluster_layout import free_port
 from tests.support.fakes.scripted_node import (
     ScriptedNode,
     Step,
@@ -60,9 +60,7 @@ async def clients():
 @pytest.fixture
 def dead_url() -> str:
     """A URL at which nothing listens."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return f"http://127.0.0.1:{probe.getsockname()[1]}"
+    return f"http://127.0.0.1:{free_port()}"
 
 
 # -- requests ----------------------------------------------------------------------------------------

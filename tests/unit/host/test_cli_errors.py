@@ -21,6 +21,7 @@ from shoal_host import cli
 from shoal_host.arguments.json_text import read_json
 from shoal_host.arguments.options import DEFAULT_URL, target_options
 from shoal_host.group import main
+from shoal_host.local.cluster_layout import free_port
 from shoal_host.local.node import require_free
 from shoal_host.terminal.exits import advice, visible
 from tests.support.fixtures.cli import Recorder, run
@@ -101,8 +102,7 @@ def test_ctrl_c_while_the_command_is_still_being_imported_is_quiet(tmp_path: Pat
 def test_a_token_that_cannot_be_sent_is_refused_in_one_line(
     arguments: tuple[str, ...], tmp_path: Path
 ) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        port = server.getsockname()[1]
+    port = free_port()
     environ = {"SHOAL_TOKEN": "a\nb", "SHOAL_LISTEN": f"127.0.0.1:{port}", "SHOAL_DATA_DIR": str(tmp_path)}
     result = CliRunner().invoke(main, arguments, env=environ, catch_exceptions=False)
     assert result.exit_code == 2
