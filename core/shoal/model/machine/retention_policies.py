@@ -166,6 +166,15 @@ def is_narrower(one: str, other: str) -> bool:
     return covers(other, one)
 
 
+def overruled_narrower(policy: RetentionPolicy, policies: Sequence[RetentionPolicy]) -> list[str]:
+    """Return the names of the narrower ones of `policies` that `policy` overrules."""
+    return [
+        each.name
+        for each in policies
+        if overrules(policy, each) and is_narrower(each.pattern, policy.pattern)
+    ]
+
+
 def check_overruling(policy: RetentionPolicy, policies: Sequence[RetentionPolicy]) -> None:
     """Raise InvalidRequest if `policy` would overrule a narrower one of `policies`, or a wider one would overrule it.
 
@@ -174,11 +183,7 @@ def check_overruling(policy: RetentionPolicy, policies: Sequence[RetentionPolicy
     plain = with_archive(policy, None)
     if any(not each.built_in and with_archive(each, None) == plain for each in policies):
         return
-    narrower = [
-        each.name
-        for each in policies
-        if overrules(policy, each) and is_narrower(each.pattern, policy.pattern)
-    ]
+    narrower = overruled_narrower(policy, policies)
     wider = [
         each.name
         for each in policies
