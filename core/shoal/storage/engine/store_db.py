@@ -129,9 +129,9 @@ class StoreDb:
         try:
             self.reclaimer = Reclaimer(self.db.connection, self._remove)
             self.lacks_blocks = lacks_blocks(self.db.connection, self.state.position)
+            """Whether older events are still missing from the time index (shoal.storage.tables.time_index)."""
             self.clock_periods = self._read_clock_periods()
             """The periods without a synchronised clock when the file was opened, or None if they are damaged."""
-            """Whether older events are still missing from the time index (shoal.storage.tables.time_index)."""
             self.deleted_roll_ups = roll_ups_db.DeletedRollUps(self.db.connection)
             self._subscriptions = SubscriptionsDb(self.db)
         except BaseException:
