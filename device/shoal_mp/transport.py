@@ -164,7 +164,9 @@ async def probe(
             except OSError:  # nothing has arrived
                 continue
             if answer[:4] == b"EVR1" and authentic(key, signature, answer):
+                # A node with HTTPS names that, but also serves a device without it.
                 url = answer[4:-32].decode()
+                url = url if connection.ca else url.replace("https:", "http:")
                 if connection.learn(_host(url), sender) or url not in tried:
                     return url
     finally:

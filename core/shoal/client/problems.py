@@ -18,6 +18,7 @@ from shoal.errors import (
     TooBusy,
     Unauthorized,
     Unavailable,
+    Unreachable,
     rebuild,
 )
 
@@ -46,6 +47,9 @@ def error_of(status: int, body: bytes) -> ShoalError:
         code = Timeout.code
     outcome = problem.get("outcome")
     facts = {key: value for key, value in problem.items() if key not in _ENVELOPE}
+    if facts.get("reason") == "plain-http":
+        # The address is wrong, and not the token, so another address may work, and a sender keeps its events.
+        code = Unreachable.code
     error = rebuild(code, str(problem.get("detail", "")), facts)
     if outcome in ("not-applied", "applied", "unknown"):
         error.outcome = outcome

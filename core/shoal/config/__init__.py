@@ -36,6 +36,7 @@ from shoal.config.settings import (
     to_store_name,
 )
 from shoal.errors import ConfigError
+from shoal.system.node_files import OWN_CERTIFICATE_FILE
 from shoal.types import Limits
 
 __all__ = (
@@ -293,6 +294,11 @@ def _build(values: Values, stores: tuple[StoreConfig, ...]) -> Config:
     # The keys in `tls_dir` also serve HTTPS. Every member of a cluster has such keys, so there it must be asked for.
     if tls_dir is not None and (parts[""].get("mode") != "cluster" or parts["http"].get("tls") == "cluster"):
         parts["http"] = {"tls_cert": tls_dir / "cert.pem", "tls_key": tls_dir / "key.pem"} | parts["http"]
+    if parts["http"].get("tls") == "auto":
+        # A certificate that the owner has named takes the place of the node's own.
+        own = parts[""].get("data_dir", Config().data_dir) / OWN_CERTIFICATE_FILE
+        is_named = {"tls_cert", "tls_key"} & parts["http"].keys()
+        parts["http"] |= {"tls": "certificate"} if is_named else {"tls_cert": own, "tls_key": own}
     if parts[""].get("mode") == "jetstream":
         parts[""].setdefault("cluster_id", DEFAULT_JETSTREAM_CLUSTER)
     return Config(

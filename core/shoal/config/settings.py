@@ -36,8 +36,6 @@ HTTPS_ADVICE: Final = (
     "Clients then need https:// URLs, and the cluster's ca.pem in SHOAL_CA_FILE"
 )
 """How to make a cluster's nodes serve HTTPS with the certificates that they have."""
-# This sentence follows `HTTPS_ADVICE` if the cluster may have microcontrollers, which must change to HTTPS too.
-CABLE_ADVICE: Final = "Each microcontroller then needs a cable, for `shoal mp provision` and `deploy`"
 STORE_NAME: Final = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}"
 NATS_NAME: Final = r"[A-Za-z0-9_-]{1,64}"
 _MIB: Final = 1024 * 1024
@@ -136,9 +134,13 @@ class HttpConfig(msgspec.Struct, frozen=True):
     ] = 15_000
     max_stores: Annotated[int, "maximum number of stores on a node", (1, 1024)] = 64
     tls: Annotated[
-        Literal["certificate", "cluster"],
-        "certificate for HTTPS in a cluster: http.tls_cert, or the one in tls_dir",
+        Literal["certificate", "cluster", "auto"],
+        "certificate for HTTPS: http.tls_cert, the cluster's in tls_dir, or one that the node signs itself",
     ] = "certificate"
+    plain_line_protocol: Annotated[
+        bool,
+        "whether a node with HTTPS accepts line protocol over plain HTTP, with a token of the role append",
+    ] = False
     allowed_hosts: Annotated[
         tuple[str, ...],
         "further host names, without a port, that requests may use when the node runs without access tokens",
@@ -382,8 +384,8 @@ class Config(msgspec.Struct, frozen=True):
     @property
     def plain_http(self) -> bool:
         """Whether this node of a cluster serves other machines without HTTPS, although it has a certificate."""
-        # Every member has a certificate in `tls_dir` for its peers. With `http.tls = "cluster"`, loading the
-        # configuration sets `tls_cert` to that file, so `tls_cert` alone tells whether HTTPS is on.
+        # Every member has a certificate in `tls_dir` for its peers. With another value of `http.tls`, loading the
+        # configuration sets `tls_cert`, so `tls_cert` alone tells whether HTTPS is on.
         unencrypted = self.mode == "cluster" and self.http.tls_cert is None
         return unencrypted and not is_loopback(split_address(self.listen)[0])
 

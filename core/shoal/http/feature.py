@@ -83,6 +83,10 @@ class Feature:
         """Return the handler of the paths that are not routes. It is called once."""
         return None
 
+    async def admits_plain(self, _request: web.BaseRequest, _path: str, _raw_query: str, /) -> bool:
+        """Return whether a node with HTTPS serves this request from the network unencrypted. Raises ShoalError."""
+        return False
+
     def start(self, host: Host) -> None:
         """Start background work. The node is open, and no request of a client has arrived yet."""
 

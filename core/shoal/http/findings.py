@@ -91,7 +91,7 @@ async def _of_tokens(context: Context) -> list[Finding]:
         return [
             Finding("tokens-stuck", "warning", "the node cannot apply a change of the tokens", error.detail)
         ]
-    return []
+    return context.plain.findings()
 
 
 async def _of_cluster(context: Context) -> list[Finding]:
@@ -100,7 +100,8 @@ async def _of_cluster(context: Context) -> list[Finding]:
 
 async def _of_certificate(context: Context) -> list[Finding]:
     served = context.diagnostics.certificates.get("https")
-    if served is None or context.config.mode == "single":
+    # The node's own certificate gets an address when the first client uses that.
+    if served is None or context.config.mode == "single" or context.config.http.tls == "auto":
         return []
     view = context.cluster.view()
     url = next((each["url"] for each in view["members"] if each["id"] == view["node_id"]), "")

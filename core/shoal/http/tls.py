@@ -62,8 +62,7 @@ def _load_with_pem(files: ServedFiles) -> tuple[ssl.SSLContext, bytes]:
 class ServedCertificate:
     """The HTTPS server's certificate, which is reloaded when its files change.
 
-    Pass `context` to the server, and run `watch.run` as a task. The constructor does blocking I/O and raises
-    ConfigError.
+    Run `watch.run` as a task. The constructor does blocking I/O and raises ConfigError.
     """
 
     def __init__(self, served: ServedFiles) -> None:
@@ -71,13 +70,11 @@ class ServedCertificate:
         load = partial(_load_with_pem, served)
         before = file_signature(files)
         self._current, self.pem = load()
-        self.context = self._current
-        self.context.sni_callback = self._select_context
         self.watch = KeyWatch(files, load, self._use, loaded=before)
 
     def _use(self, renewed: tuple[ssl.SSLContext, bytes]) -> None:
         self._current, self.pem = renewed
 
-    def _select_context(self, connection: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
-        """Use the current certificate. Called in every handshake, even if the client sends no server name."""
-        connection.context = self._current
+    async def context_for(self, _address: str) -> ssl.SSLContext:
+        """Return the context for a new connection, which is the same at every address."""
+        return self._current

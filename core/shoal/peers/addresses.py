@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import socket
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
@@ -10,6 +11,7 @@ from typing import Final
 import msgspec
 
 from shoal.base.address import is_loopback, join_address, split_address
+from shoal.security.host_names import is_host_name, own_hosts
 
 ADDRESSES_MAX: Final = 8
 """The maximum number of addresses that are announced or stored for one node."""
@@ -24,6 +26,14 @@ def interface_addresses() -> list[str]:
     except OSError:  # not Linux
         routes = ""
     return in_order([(name, ip) for name, ip in _interface_ips() if isinstance(ip, str)], routes)
+
+
+def machine_hosts() -> tuple[str, ...]:
+    """Return this machine's host names and addresses, which a certificate must list for HTTPS clients."""
+    name = socket.gethostname()
+    # mDNS uses only the first label of a full name.
+    names = (*own_hosts(name.partition(".")[0]), name) if is_host_name(name) else ()
+    return (*names, *interface_addresses()[:ADDRESSES_MAX])
 
 
 def in_order(found: Iterable[tuple[str, str]], routes: str) -> list[str]:
@@ -43,7 +53,7 @@ def ipv6_addresses() -> list[str]:
 
 
 def _interface_ips() -> list[tuple[str, str | tuple[str, int, int]]]:
-    import ifaddr  # imported late, because only a cluster needs it
+    import ifaddr  # imported late, because only a cluster and HTTPS need it
 
     return [(adapter.name, ip.ip) for adapter in ifaddr.get_adapters() for ip in adapter.ips]
 

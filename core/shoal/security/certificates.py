@@ -31,17 +31,15 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from shoal.accel.crypto import verify_ed25519
+from shoal.security.host_names import HOSTS_MAX, is_host_name
 
 _FROM: Final = datetime(2020, 1, 1, tzinfo=UTC)
 _UNTIL: Final = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 _ID: Final = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
 _URI: Final = re.compile(f"shoal://({_ID})/({_ID})")
-_HOST: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,252}")
 ROOTS_MAX: Final = 4
 HTTPS_PREFIX: Final = "shoal HTTPS "
 """How the common name of an HTTPS authority begins. The cluster's authority has no common name."""
-HOSTS_MAX: Final = 32
-"""The maximum number of names and addresses in a certificate."""
 _STATEMENT: Final = b"shoal statement\0"
 """The prefix of all data that `sign_statement` signs, so that a signed statement is never valid as a certificate."""
 
@@ -266,11 +264,6 @@ def _hosts(signed: x509.Certificate | x509.CertificateSigningRequest) -> tuple[s
             f"got {len(hosts)} host names and addresses, but at most {HOSTS_MAX} are allowed"
         )
     return hosts
-
-
-def is_host_name(text: str) -> bool:
-    """Whether the text is a host name that a certificate can contain."""
-    return _HOST.fullmatch(text) is not None
 
 
 def general_name(host: str) -> x509.GeneralName:

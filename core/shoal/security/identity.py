@@ -30,6 +30,7 @@ from shoal.security.certificates import (
     sign,
     subject_of,
 )
+from shoal.security.host_names import own_hosts
 from shoal.security.https import is_trusted, issue_https
 from shoal.security.served_files import HTTPS_FILE
 from shoal.system.durable import move_durably, write_durably
@@ -186,11 +187,6 @@ def issue(
     certificate = sign(authority, request, cluster_of(authority.certificate), node_id)
     https_pem = b"" if https is None else b"".join(issue_https(https, node_id, all_hosts))
     write_identity(directory, ca_pem or authority.certificate, certificate, https_pem)
-
-
-def own_hosts(node_id: str) -> tuple[str, ...]:
-    """Return a node's default host names: the loopback names, and `node_id` as a DNS name and an mDNS name."""
-    return ("localhost", "127.0.0.1", "::1", node_id, f"{node_id}.local")
 
 
 def _promote_next_key(directory: Path) -> None:

@@ -24,9 +24,14 @@ SECRET_FILE: Final = "discovery-secret"  # noqa: S105 - a file's name
 def with_member_settings(given: dict[str, Any]) -> dict[str, Any]:
     """Complete the `given` values with those in their data directory, if it has any. Blocks. Raises ConfigError."""
     directory = given.get("data_dir", Config().data_dir) / MEMBER_DIR
+    is_auto = given.get("http.tls") == "auto"
     if not os.path.isdir(directory):  # noqa: PTH112 - never raises; the node reports an unusable data directory
-        return given
+        # Members that were set up by hand have the cluster's authority in common, and not one of their own.
+        return given | {"http.tls": "cluster"} if is_auto and "tls_dir" in given else given
     values = _defaults(directory / SETTINGS_FILE)
+    # Only a board that has joined has seeds. It serves HTTPS as its cluster does, however it was installed.
+    if is_auto and "seeds" in values:
+        given = {key: value for key, value in given.items() if key != "http.tls"}
     if "discovery.secret" not in given and (directory / SECRET_FILE).exists():
         values["discovery.secret_file"] = directory / SECRET_FILE
     # `tls_dir` is about to be replaced by the member's directory. A given one has supplied the certificate for HTTPS if

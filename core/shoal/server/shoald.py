@@ -24,11 +24,12 @@ from shoal.base.address import is_loopback, join_address, split_address
 from shoal.base.clock import Clock, SystemClock
 from shoal.base.findings import Finding
 from shoal.config import Config
-from shoal.config.settings import CABLE_ADVICE, HTTPS_ADVICE
+from shoal.config.settings import HTTPS_ADVICE
 from shoal.errors import AlreadyExists, ConfigError, DataDirLocked, ShoalError
 from shoal.http import Connections, Service
 from shoal.http.board_health import SUPPLY
 from shoal.http.feature import LeaderWork
+from shoal.http.https_listener import OPENING_MAX, HttpsListener, Protocols
 from shoal.http.protocol.charged_backups import ChargedBackups
 from shoal.http.protocol.context import Diagnostics
 from shoal.http.tls import ServedCertificate
@@ -49,7 +50,7 @@ from shoal.storage.disk.files import FILES_PER_STORE, allow_files, read_past_cac
 from shoal.storage.disk.workers import run_job
 from shoal.storage.tables.oversized import notes_of
 from shoal.system.heap import HeapTrimmer, limit_heap
-from shoal.system.listening import bind_address, close_listeners
+from shoal.system.listening import Listener, bind_address, close_listeners
 from shoal.system.safe_output import STDOUT, LogFiles, print_ready
 
 if TYPE_CHECKING:
@@ -58,11 +59,14 @@ if TYPE_CHECKING:
     from shoal.jetstream.service import JetStreamNode
     from shoal.observe.otel import Export
     from shoal.security.key_watch import KeyWatch
+    from shoal.server.own_certificate import OwnCertificate
 
 DRAIN_S: Final = 10.0
 """How long requests in progress may take at shutdown."""
 PEER_CONNECTIONS: Final = 4096
 """The maximum number of incoming connections that carry requests forwarded by other members."""
+EXPOSED_CONNECTIONS: Final = 1024
+"""The maximum number of unencrypted connections from the network to a node with HTTPS, such as microcontrollers'."""
 OTHER_FILES: Final = 256
 """The number of file descriptors reserved for uses other than connections: journal, databases, readers."""
 
@@ -136,6 +140,10 @@ class Shoald:
         self._never = asyncio.Event()
         """It is never set, and serves as `must_reopen` of a single node."""
         self._watches: list[KeyWatch[Any]] = []
+        self._certificate: ServedCertificate | OwnCertificate
+        """It exists only with HTTPS."""
+        self._served: list[Connections] = []
+        """The connections of clients."""
         self._trimmer = HeapTrimmer()
         self._after_failure: list[Awaitable[None] | None] = []
         """What the features still do about the node's failure. It is awaited after everything else has closed."""
@@ -161,15 +169,14 @@ class Shoald:
         tokens = TokenFile(config.data_dir)
         await asyncio.to_thread(require_tokens, config, tokens)
         http = config.http
-        certificate = None
-        if http.tls_cert is not None and http.tls_key is not None:
+        # With `auto`, the certificate lies with the data, so it must wait until the node has locked that.
+        if http.tls != "auto" and http.tls_cert is not None and http.tls_key is not None:
             files = ServedFiles(http.tls_cert, http.tls_key, config.tls_dir)
-            certificate = await asyncio.to_thread(ServedCertificate, files)
-            self._diagnostics.certificates["https"] = lambda: certificate.pem
-        tls = None if certificate is None else certificate.context
+            self._certificate = await asyncio.to_thread(ServedCertificate, files)
         peer_connections = PEER_CONNECTIONS if config.mode == "cluster" else 0
-        allow_connections(config.http.max_connections + peer_connections, config.http.max_stores)
-        listeners = await self._bind(tls)
+        https_connections = 0 if http.tls_cert is None else OPENING_MAX + EXPOSED_CONNECTIONS
+        allow_connections(http.max_connections + peer_connections + https_connections, http.max_stores)
+        listeners = await self._bind()
         for listener in listeners:
             stack.callback(listener.close)
         clock = SystemClock()
@@ -180,10 +187,7 @@ class Shoald:
         for note in (*self._node.notes, *notes_of(config.limits)):
             _log.warning("%s", note)
         if config.plain_http:
-            # `CABLE_ADVICE` matters only with microcontrollers. It is always given, because a node that has not caught
-            # up cannot know whether the cluster has any.
-            advice = f"{HTTPS_ADVICE}. {CABLE_ADVICE}"
-            _log.warning("clients use plain HTTP, so tokens and events are not encrypted: %s", advice)
+            _log.warning("clients use plain HTTP, so tokens and events are not encrypted: %s", HTTPS_ADVICE)
         self._service = Service(
             self._node, config, tokens, now_ms=clock.epoch_ms, cluster=self._cluster, features=FEATURES
         )
@@ -194,9 +198,8 @@ class Shoald:
         self._supervisor = await stack.enter_async_context(
             Supervisor(self._node.workplace.failures, clock=clock)
         )
-        if certificate is not None:
-            self._watches.append(certificate.watch)
-            self._supervisor.start("certificate", certificate.watch.run)
+        if http.tls_cert is not None:
+            await self._attach_https()
         stack.callback(self._trimmer.close)
         self._connections = Connections(
             self._service.handle,
@@ -205,6 +208,7 @@ class Shoald:
             limit=config.http.max_connections,
             header_timeout_s=config.http.header_timeout_ms / 1000,
         )
+        self._served.append(self._connections)
         if self._cluster is not None and mode is not None:
             self._attach_cluster(self._cluster, mode)
         host = self._host = _Host(self._node, self._supervisor, stack, outages)
@@ -213,7 +217,7 @@ class Shoald:
             feature.start(host)
         # The stack unwinds in reverse, so requests finish while the features and the node still run.
         stack.push_async_callback(self._drain, listeners)
-        scheme = "http" if tls is None else "https"
+        scheme = "http" if http.tls_cert is None else "https"
         for listener in listeners:
             await listener.start_serving()
             self.urls += [f"{scheme}://{join_address(*sock.getsockname()[:2])}" for sock in listener.sockets]
@@ -293,20 +297,39 @@ class Shoald:
             raise _Stopped
         return task.result()
 
-    async def _bind(self, tls: ssl.SSLContext | None) -> list[asyncio.Server]:
+    async def _attach_https(self) -> None:
+        """Keep the certificate up to date, and prepare for requests that come without encryption all the same."""
+        if self._config.http.tls == "auto":
+            from shoal.server.own_certificate import OwnCertificate
+
+            self._certificate = await asyncio.to_thread(OwnCertificate, self._config)
+        if isinstance(self._certificate, ServedCertificate):
+            self._watches.append(self._certificate.watch)
+            self._supervisor.start("certificate", self._certificate.watch.run)
+        self._diagnostics.certificates["https"] = lambda: self._certificate.pem
+        self._exposed = Connections(
+            self._service.handle_exposed,
+            served=self._trimmer.served,
+            limit=EXPOSED_CONNECTIONS,
+            header_timeout_s=self._config.http.header_timeout_ms / 1000,
+        )
+        self._served.append(self._exposed)
+
+    async def _bind(self) -> list[Listener]:
         """Bind each address that `listen` names, without accepting connections yet."""
         loop = asyncio.get_running_loop()
-        timeout_s = self._config.http.header_timeout_ms / 1000
+        http = self._config.http
+        # These objects are created after the port is bound, so they are looked up for each connection.
+        protocols = Protocols(lambda: self._connections(), lambda: self._exposed())  # noqa: PLW0108
+
+        def context_for(address: str) -> Awaitable[ssl.SSLContext]:
+            return self._certificate.context_for(address)
+
         try:
             return [
-                await loop.create_server(
-                    lambda: self._connections(),  # noqa: PLW0108 - `_connections` is created after the port is bound
-                    sock=taken,
-                    ssl=tls,
-                    ssl_handshake_timeout=None if tls is None else timeout_s,
-                    backlog=1024,
-                    start_serving=False,
-                )
+                await loop.create_server(protocols.private, sock=taken, backlog=1024, start_serving=False)
+                if http.tls_cert is None
+                else HttpsListener(taken, protocols, context_for, http.header_timeout_ms / 1000)
                 for taken in await bind_address(self._config.listen)
             ]
         except OSError as error:
@@ -383,11 +406,11 @@ class Shoald:
         self._service.context.peers = lambda: msgspec.to_builtins(discovery.peers())
         self._supervisor.start("discovery", discovery.run)
 
-    async def _drain(self, listeners: list[asyncio.Server]) -> None:
+    async def _drain(self, listeners: list[Listener]) -> None:
         """Refuse new connections, finish the requests in progress, and end the event streams."""
         await close_listeners(*listeners)
         self._service.context.closing.set()
-        await self._connections.drain(DRAIN_S)
+        await asyncio.gather(*(each.drain(DRAIN_S) for each in self._served))
 
     async def reload(self) -> None:
         """Load the certificates, keys and tokens that have changed."""

@@ -8,7 +8,7 @@ import logging
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from shoal.base.address import split_address
 from shoal.base.portable.machine import IS_LINUX
@@ -20,6 +20,16 @@ _FREE_BIND: Final = {socket.AF_INET: (socket.IPPROTO_IP, 15), socket.AF_INET6: (
 _Endpoint = tuple[socket.AddressFamily, Any]
 
 _log: Final = logging.getLogger(__name__)
+
+
+class Listener(Protocol):
+    """Accepts connections, as an `asyncio.Server` does."""
+
+    @property
+    def sockets(self) -> Sequence[socket.socket]: ...
+    def get_loop(self) -> asyncio.AbstractEventLoop: ...
+    async def start_serving(self) -> None: ...
+    def close(self) -> None: ...
 
 
 async def bind_address(address: str) -> list[socket.socket]:
@@ -43,7 +53,7 @@ async def bind_address(address: str) -> list[socket.socket]:
     return bound
 
 
-async def close_listeners(*listeners: asyncio.Server) -> None:
+async def close_listeners(*listeners: Listener) -> None:
     """Close `listeners`, once every connection that they have accepted has reached its protocol.
 
     asyncio needs two turns of the loop to hand over a connection, and leaves it open and unanswered if the listener

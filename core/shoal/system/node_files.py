@@ -65,6 +65,12 @@ TOKEN_HISTORIES_FILE: Final = _declare("token-histories.json", "membership", "co
 """The histories whose tokens this node has had."""
 MEMBER_DIR: Final = _declare("member", "membership", None)
 """The keys and settings that an invitation has brought."""
+OWN_AUTHORITY_FILE: Final = _declare("https-authority.json", "membership", "copy")
+"""The authority with which the node signs its own HTTPS certificate, and that certificate."""
+OWN_CERTIFICATE_FILE: Final = _declare("https.pem", "membership", "rebuild")
+"""That certificate and its key, as the server loads them."""
+OWN_CA_FILE: Final = _declare("https-ca.pem", "membership", "rebuild")
+"""The certificate of that authority, which clients need."""
 
 # A restored node starts a new cluster, of which these four would be untrue.
 PEERS_FILE: Final = _declare("peers.json", "history", "copy")

@@ -30,7 +30,7 @@ from shoal.errors import ConfigError
 from shoal.firmware.blocks import encode_record
 from shoal.firmware.provisioning import Credentials, KeyFile, Provisioning, broker_host, store_settings
 from shoal.security.backup_key import ensure_key
-from shoal.security.identity import own_hosts
+from shoal.security.host_names import own_hosts
 from shoal.system.durable import locked
 from shoal_host.cards.board_settings import HTTPS_FILES, given_files, given_store_settings, system_settings
 from shoal_host.cards.cluster_keys import ClusterKeys, Inventory, InventoryEntry

@@ -16,10 +16,10 @@ from typing import Any
 import msgspec
 
 from shoal.cluster.discovery.discovery import read_secret
-from shoal.cluster.enrolment.applicant import machine_hosts
 from shoal.cluster.enrolment.signer import can_enrol
 from shoal.config import Config
 from shoal.errors import ConfigError, ShoalError
+from shoal.peers.addresses import machine_hosts
 from shoal.salvage.directory import DamagedDirectory
 from shoal.salvage.sources import open_source
 from shoal.security.authority import (
@@ -30,6 +30,7 @@ from shoal.security.authority import (
     issue_node,
     load_authority,
 )
+from shoal.security.own_authority import adopt_authority, read_authority
 from shoal.server.member_settings import SECRET_FILE, SETTINGS_FILE
 from shoal.system.durable import locked, move_durably
 from shoal.system.node_files import MEMBER_DIR
@@ -78,7 +79,7 @@ def become_cluster(board: Board, ca_dir: Path) -> None:
         authority_of(ca_dir, owner.cluster_id)
         if draft.exists():
             shutil.rmtree(draft)
-        issue_node(add_https_authority(ca_dir), owner.node_id, draft, hosts=machine_hosts(owner.node_id))
+        issue_node(add_https_authority(ca_dir), owner.node_id, draft, hosts=machine_hosts())
         write_settings(draft, {}, secrets.token_hex(24).encode())
         move_durably(draft, final)
     try:
@@ -96,7 +97,7 @@ def become_cluster(board: Board, ca_dir: Path) -> None:
 def common_settings(board: Board | None, ca_dir: Path) -> tuple[dict[str, Any], bytes]:
     """Return the settings and the secret for discovery that all members have in common.
 
-    They are kept with the authority, so that a copy of it serves on a machine without a node.
+    They and any authority for HTTPS are kept in `ca_dir`, so that a copy of it serves on a machine without a node.
     """
     # On a member, take those of its settings that differ from the defaults. Elsewhere, take what an earlier call has
     # saved in `ca_dir`.
@@ -111,6 +112,8 @@ def common_settings(board: Board | None, ca_dir: Path) -> tuple[dict[str, Any], 
         # Keep the board's own `ca_dir` up to date, but do not overwrite the settings in one that lies elsewhere.
         if ca_dir.is_relative_to(board.data_dir) or not (ca_dir / SETTINGS_FILE).exists():
             write_settings(ca_dir, settings, secret)
+            if https_authority := read_authority(board.data_dir):
+                adopt_authority(ca_dir, https_authority)
         return settings, secret
     if not (ca_dir / SETTINGS_FILE).exists():
         # Nothing was saved, so the new node uses only the members' addresses, which the inviter adds as seeds.
@@ -127,6 +130,7 @@ def _common(config: Config) -> dict[str, Any]:
     discovery = ("methods", "port", "multicast_addr", "k8s_service")
     return (
         {"store": [store.name for store in config.stores], "http.max_stores": config.http.max_stores}
+        | {"http.plain_line_protocol": config.http.plain_line_protocol}
         | {f"limits.{name}": value for name, value in msgspec.structs.asdict(config.limits).items()}
         | {f"discovery.{name}": getattr(config.discovery, name) for name in discovery}
     )

@@ -18,6 +18,7 @@ from shoal.cluster.enrolment.applicant import ask_inviter
 from shoal.cluster.enrolment.join_tokens import TokenText
 from shoal.cluster.enrolment.messages import Stage, Welcome
 from shoal.errors import ConfigError, EnrolmentRefused, Unreachable
+from shoal.security.own_authority import adopt_authority
 from shoal.storage.disk.generation import layout_of
 from shoal.storage.recovery import Lock
 from shoal.system.durable import move_durably, write_durably
@@ -93,12 +94,15 @@ class Joiner:
             welcome = self._ask(draft, "asking", former)
         except Unreachable as error:
             raise _gone(error, "The node was not changed") from error
-        write_settings(draft, welcome.settings, welcome.secret)
+        authority = welcome.https_authority
+        write_settings(draft, welcome.settings | ({"http.tls": "auto"} if authority else {}), welcome.secret)
         write_durably(draft / AGENT_NAME_FILE, self._invitation.node_id.encode())
         write_durably(draft / self._receipt.name, b"")
         board.stop()
         with closing(Lock(data_dir)):
             set_aside(entries_of(data_dir, "history", "membership"), aside)
+            if authority is not None:
+                adopt_authority(data_dir, authority)
             move_durably(draft, self._final)
         for unused in data_dir.glob("joining-" + "[0-9a-f]" * len(self._invitation.id)):
             shutil.rmtree(unused)

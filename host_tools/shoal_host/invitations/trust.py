@@ -8,9 +8,10 @@ import ssl
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
+from urllib.parse import urlsplit
 
 from shoal.base import timeouts
-from shoal.base.address import split_address
+from shoal.base.address import join_address, split_address
 from shoal.base.transports import abort
 from shoal.client.http_request import tls_context_for
 from shoal.errors import ConfigError
@@ -18,7 +19,9 @@ from shoal.observe.cluster_view import Cluster
 from shoal.security.authority import IF_LOST, Authorities
 from shoal.security.certificates import fingerprint
 from shoal.security.identity import CA_FILE, NO_CHECK_TIME
+from shoal.security.own_authority import OwnAuthority
 from shoal.system.durable import write_durably
+from shoal.system.tls import client_context
 from shoal_host.terminal.exits import one_line
 from shoal_host.terminal.output import note
 
@@ -43,6 +46,18 @@ async def require_own_authority(view: Cluster, authority: Authorities, ca_dir: P
         )
 
 
+async def is_in_use(authority: OwnAuthority, urls: Sequence[str]) -> bool:
+    """Return whether `authority` has signed the certificate at any of these HTTPS URLs."""
+    tls = client_context(cadata=authority.certificate)
+    tls.check_hostname = False
+    return "" in await asyncio.gather(*(_refusal(_address_of(url), tls) for url in urls))
+
+
+def _address_of(url: str) -> str:
+    parts = urlsplit(url)
+    return join_address(parts.hostname or "", parts.port or 443)
+
+
 def trusted_by_clients(ca_dir: Path, others: Sequence[Path]) -> str:
     """Return the certificates of the authority, those collected earlier, and those in `others`. Blocks."""
     own = _certificates(ca_dir / CA_FILE)
@@ -62,7 +77,7 @@ async def name_clients_file(view: Cluster, ca_dir: Path, trusted: str) -> None:
     note(f"to verify all members, clients need a copy of {file}, which is not secret")
     tls = await asyncio.to_thread(tls_context_for, file)
     for url in (each.url for each in view.members if each.alive):
-        if url.startswith("https:") and (why := await _refusal(url.removeprefix("https://"), tls)):
+        if url.startswith("https:") and (why := await _refusal(_address_of(url), tls)):
             remedy = "If its authority is missing, append that to the file. Otherwise see `shoal status`"
             note(one_line(f"warning: that file does not verify {url} yet: {why.rstrip('.')}. {remedy}"))
 

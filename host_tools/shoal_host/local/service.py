@@ -3,9 +3,9 @@
 Planning changes nothing on the system, so a dry run can show the same plan that a real run executes. Every step is
 idempotent, so an interrupted installation can simply be run again.
 
-An installation creates the user shoal, the data directory, the tokens and any backup key. It then writes the settings
-and the two units, and enables and restarts the services. A unit that was written or changed by hand is *foreign*, and
-is never replaced or removed.
+An installation creates the user shoal, the data directory, the tokens, the certificate and any backup key. It then
+writes the settings and the two units, and enables and restarts the services. A unit that was written or changed by hand
+is *foreign*, and is never replaced or removed.
 
 The paths in constants and settings are those that the services see. The system may be mounted below another root, so
 `System.path` gives the place at which this process finds them.
@@ -38,9 +38,11 @@ from shoal.security.backup_key import ensure_key, keep_former_key, save_key
 from shoal.security.token_rules import SERVICE_AGENT, without_those_of_boards
 from shoal.security.tokens import TokenFile, find, make_token
 from shoal.system.durable import write_durably
-from shoal.system.node_files import MEMBER_DIR
+from shoal.system.node_files import MEMBER_DIR, OWN_CA_FILE, entries_of
+from shoal_host.arguments.options import SERVICE_CA_FILE
 from shoal_host.local.data_dir import in_use
 from shoal_host.local.node import require_free
+from shoal_host.local.service_https import advice_for_clients, publish_authority
 from shoal_host.local.service_python import Installation
 from shoal_host.local.writable_directories import (
     Account,
@@ -65,6 +67,7 @@ AGENT_NAME_FILE: Final = "agent-name"
 
 _AGENT_SETTINGS: Final = Path("/etc/shoal/agent.env")
 _BACKUP_KEY: Final = Path("/etc/shoal/backup-key")
+_HTTPS: Final = "SHOAL_HTTP_TLS"
 _UNIT_DIR: Final = Path("/etc/systemd/system")
 _SHIPPED_UNITS: Final = Path(__file__).with_name("units")
 _HEADER: Final = "# `shoal service install` replaces this file. Make your changes with `systemctl edit`.\n"
@@ -89,7 +92,7 @@ class Step(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """The steps of an installation, and the lines to print after them."""
+    """The steps of an installation, and the lines to print after them. A step may add to those."""
 
     steps: list[Step]
     summary: list[str]
@@ -152,6 +155,9 @@ def plan_install(system: System, installation: Installation, listen: str | None)
     if listen is not None:
         settings = _with_variable(settings, "SHOAL_LISTEN", listen)
     config = _config(system, settings)
+    if _is_new(system, config) and not config.http.tls_cert and _HTTPS not in _variables(settings):
+        settings = _with_variable(settings, _HTTPS, "auto")
+        config = _config(system, settings)
     directories = directories_of(config, DATA_DIR, system.root)
     data_dir = system.path(DATA_DIR / config.data_dir)
     port = split_address(config.listen)[1]
@@ -189,6 +195,8 @@ def plan_install(system: System, installation: Installation, listen: str | None)
         steps.append(
             Step(f"give the node its backup key {key_file}", partial(_provide_key, system, key_file))
         )
+    summary += _addresses(system, config)
+    steps += _plan_https(system, config, data_dir, summary)
     steps += _writing(settings_file, settings, 0o600)
     node_unit = with_access(_unit(NODE, installation, config), directories)
     steps += _writing(system.path(_UNIT_DIR / NODE), node_unit, 0o644)
@@ -198,7 +206,33 @@ def plan_install(system: System, installation: Installation, listen: str | None)
     if system.running:
         steps.append(system.command("systemctl", "daemon-reload"))
         steps.append(system.command("systemctl", "restart", NODE, AGENT))
-    return Plan(steps, [*summary, *_addresses(system, config)])
+    return Plan(steps, summary)
+
+
+def _is_new(system: System, config: Config) -> bool:
+    """Return whether no service has run with these settings. Its owner may have written them beforehand."""
+    has_run = system.path(_UNIT_DIR / NODE).exists() or entries_of(
+        system.path(DATA_DIR / config.data_dir), "history"
+    )
+    return not (system.path(SETTINGS).exists() and has_run)
+
+
+def _plan_https(system: System, config: Config, data_dir: Path, summary: list[str]) -> list[Step]:
+    """Return the steps that keep `SERVICE_CA_FILE` true. They add to `summary` what clients need."""
+    ca_file = system.path(SERVICE_CA_FILE)
+    is_reachable = not is_loopback(split_address(config.listen)[0])
+    if config.http.tls != "auto":
+        if is_reachable and config.mode == "single" and not config.http.tls_cert:
+            summary.append(
+                "Others on the network can read its tokens. For HTTPS, see `shoal manual operate/service`."
+            )
+        return [Step(f"remove {ca_file}", ca_file.unlink)] if ca_file.exists() else []
+
+    def provide() -> None:
+        fingerprint = publish_authority(config, data_dir, ca_file)
+        summary.extend(advice_for_clients(fingerprint, ca_file) if is_reachable else ())
+
+    return [Step(f"provide the certificate for HTTPS, and its authority in {ca_file}", provide)]
 
 
 def plan_uninstall(system: System) -> Plan:
@@ -319,8 +353,13 @@ def adopt_backup_key(system: System, config: Config, key: str, former_data: Path
     keep_former_key(key_file, key, former_data)
     _provide_key(system, key_file, key)
     if config.backup_key_file is None:
-        file = system.path(SETTINGS)
-        _write(file, _with_variable(_read(file), "SHOAL_BACKUP_KEY_FILE", str(_BACKUP_KEY)), 0o600)
+        set_variable(system, "SHOAL_BACKUP_KEY_FILE", str(_BACKUP_KEY))
+
+
+def set_variable(system: System, name: str, value: str) -> None:
+    """Change one of the installed node's settings. Raises OSError."""
+    file = system.path(SETTINGS)
+    _write(file, _with_variable(_read(file), name, value), 0o600)
 
 
 def _provide_key(system: System, file: Path, key: str | None = None) -> None:
@@ -377,19 +416,13 @@ def _make_agent_token(tokens: TokenFile, file: Path) -> None:
 def _unit(name: str, installation: Installation, config: Config) -> str:
     """Return shoal's systemd unit `name`, with this installation's paths and this node's address filled in."""
     host, port = split_address(config.listen)
-    host = _ANY_TO_LOOPBACK.get(host, host)
-    if config.http.tls_cert and host in _ANY_TO_LOOPBACK.values():
-        host = "localhost"  # every certificate from `shoal ca` is valid for localhost
-    client_variables = [f"SHOAL_URL={_scheme(config)}://{join_address(host, port)}"]
+    client_variables = [f"SHOAL_URL=http://{join_address(_ANY_TO_LOOPBACK.get(host, host), port)}"]
     client_variables += [f"SHOAL_STORE={store.name}" for store in config.stores[:1]]
-    ca_dir = config.tls_dir
-    certificate = config.http.tls_cert
-    # The agent must trust the authority behind the node's HTTPS. A node that has joined a cluster has the cluster's
-    # authority in `MEMBER_DIR`, but may still serve its earlier certificate, so look beside the certificate instead.
-    if certificate and ca_dir and ca_dir.name == MEMBER_DIR:
-        ca_dir = certificate.parent if (DATA_DIR / certificate.with_name("ca.pem")).exists() else None
-    if ca_dir:
-        client_variables.append(f"SHOAL_CA_FILE={DATA_DIR / ca_dir / 'ca.pem'}")
+    # The agent needs no certificate for its own node, but fails over to the other members.
+    if config.http.tls == "auto":
+        client_variables.append(f"SHOAL_CA_FILE={DATA_DIR / config.data_dir / OWN_CA_FILE}")
+    elif config.tls_dir:
+        client_variables.append(f"SHOAL_CA_FILE={DATA_DIR / config.tls_dir / 'ca.pem'}")
     return _HEADER + (
         _read(_SHIPPED_UNITS / name)
         .replace("=/opt/shoal/bin/shoald", f"={quoted(str(installation.shoald))}")
@@ -407,19 +440,16 @@ def _with_name(agent_unit: str, file: Path) -> str:
     return agent_unit.replace("shoal_device.agent", f"shoal_device.agent --node {name}")
 
 
-def _scheme(config: Config) -> str:
-    return "https" if config.http.tls_cert else "http"
-
-
 def _addresses(system: System, config: Config) -> Iterator[str]:
     host, port = split_address(config.listen)
-    urls = [f"{_scheme(config)}://{config.listen}"]
+    scheme = "https" if config.http.tls_cert and not is_loopback(host) else "http"
+    urls = [f"{scheme}://{config.listen}"]
     if not system.running:
         yield f"Nothing was started. When {system.root} boots, the node listens at {urls[0]}"
         return
     if host in _ANY_TO_LOOPBACK:
         name = socket.gethostname().partition(".")[0]
-        urls = [*reachable_urls(urls[0])[:1], f"{_scheme(config)}://{name}.local:{port}"]
+        urls = [*reachable_urls(urls[0])[:1], f"{scheme}://{name}.local:{port}"]
     yield f"The node is running. Open its page, and sign in with the admin token: {' or '.join(urls)}"
     if is_loopback(host):
         yield f"Only this machine can connect. To admit others, repeat with --listen {DEFAULT_LISTEN}"

@@ -33,12 +33,24 @@ from shoal.node.backups.sealed import Sealed
 from shoal.salvage.backups.left_out import former_node
 from shoal.salvage.run import replaceable_node
 from shoal.security.backup_key import read_key, save_key
+from shoal.security.own_authority import read_authority
 from shoal.storage.disk.generation import CURRENT, FIRST_GENERATION, RESTORING
 from shoal.storage.recovery import Lock
 from shoal.system.durable import locked, move_durably, sync_directory, write_durably
 from shoal.system.node_files import entries_of, set_aside
 from shoal.system.ownership import make_directories
-from shoal_host.local.service import AGENT, NODE, SETTINGS, System, adopt_backup_key, installed_config
+from shoal_host.arguments.options import SERVICE_CA_FILE
+from shoal_host.local.service import (
+    AGENT,
+    NODE,
+    SETTINGS,
+    System,
+    adopt_backup_key,
+    installed_config,
+    set_variable,
+)
+from shoal_host.local.service_https import publish_authority
+from shoal_host.terminal.output import note
 
 _BACKUPS: Final = f"regular backups, unless another machine makes them: set SHOAL_BACKUP_DIR in {SETTINGS}"
 _INCOMPLETE: Final = f"{RESTORING} with --service".encode()
@@ -75,7 +87,13 @@ class ServiceRestore:
                 )
                 with self._stopped():
                     self.check()  # a member may have joined meanwhile
+                    # A node that is started on the former data must still demand its tokens, and have its authority.
+                    make_directories(self._former)
+                    copy_kept_files(self.data_dir, self._former)
+                    self._admit_plain_senders(sealed)
                     restored = replacement.complete(former_node(self._config), sealed, self.data_dir)
+                    if self._config.http.tls == "auto":
+                        publish_authority(self._config, self.data_dir, self._system.path(SERVICE_CA_FILE))
                     if sealed:
                         save_key(self._new_key, sealed.key)
                     self._exchange()
@@ -86,6 +104,16 @@ class ServiceRestore:
                     return replace(restored, former_data=str(self._finish()), set_again=set_again)
             finally:
                 self._discard_new()
+
+    def _admit_plain_senders(self, sealed: Sealed | None) -> None:
+        """Accept line protocol without encryption if the node whose place this one is about to take did so."""
+        if sealed and sealed.current and sealed.current[0].plain_line_protocol:
+            is_other_node = sealed.current[0].https_authority != read_authority(self.data_dir)
+            if is_other_node and not self._config.http.plain_line_protocol:
+                set_variable(self._system, "SHOAL_HTTP_PLAIN_LINE_PROTOCOL", "true")
+                note(
+                    f"the backup's node accepted line protocol over plain HTTP, so {SETTINGS} now allows that too"
+                )
 
     @contextmanager
     def _stopped(self) -> Iterator[None]:
@@ -110,10 +138,7 @@ class ServiceRestore:
             shutil.rmtree(self._new)
 
     def _exchange(self) -> None:
-        for directory in (self._former, self.data_dir / "db"):
-            make_directories(directory)
-        # A node that is started on the former data must still demand tokens.
-        copy_kept_files(self.data_dir, self._former)
+        make_directories(self.data_dir / "db")
         write_durably(self._new / "db" / CURRENT, _INCOMPLETE)
         # Put the new databases where the former ones are to be kept, so that one exchange brings both into place.
         move_durably(self._new / "db", self._former / "db")

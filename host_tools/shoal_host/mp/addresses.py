@@ -45,23 +45,26 @@ def has_loopback(urls: Sequence[str]) -> bool:
     return any(is_loopback(urlsplit(url).hostname or "") for url in urls)
 
 
-def scheme_warnings(settings: Settings, node_urls: Sequence[str]) -> list[str]:
-    """Warn if a device has addresses for HTTP while the nodes are reached by HTTPS, or the reverse."""
-    schemes = {urlsplit(url).scheme for url in node_urls}
-    other = [url for url in settings.urls if url.partition(":")[0] not in schemes]
+def scheme_warnings(settings: Settings, view: Cluster) -> list[str]:
+    """Warn if a device has addresses for HTTPS, which no member serves. Every node accepts a device's plain HTTP."""
+    other = [url for url in settings.urls if url.startswith("https:")]
     option = " --device-url URL" if settings.host.chosen_urls else ""
     warning = (
-        f"{settings.name} sends to {' '.join(other)}, but the node uses {min(schemes).upper()}: unless a proxy "
+        f"{settings.name} sends to {' '.join(other)}, but the node uses HTTP: unless a proxy "
         f"is between them, run `shoal mp provision {settings.name}{option}`, and deploy by cable"
     )
-    return [warning] if other else []
+    return [warning] if other and not any(each.url.startswith("https:") for each in view.members) else []
 
 
 def cluster_urls(given: Sequence[str], view: Cluster) -> tuple[str, ...]:
     """Return `given` plus the URLs of all non-witness members. Drop loopback URLs unless there are no others."""
-    members = [member.url for member in view.members if member.role != "witness"]
-    # If all given URLs use HTTPS, add no member that uses plain HTTP.
-    usable = [url for url in members if is_node_url(url) and (all_tls([url]) or not all_tls(given))]
+    members = [member.url for member in view.members if member.role != "witness" and is_node_url(member.url)]
+    # A device has one scheme, which is that of the given URLs. A member with HTTPS serves it both.
+    usable = (
+        [url for url in members if all_tls([url])]
+        if all_tls(given)
+        else [url.replace("https:", "http:", 1) for url in members]
+    )
     urls = tuple(dict.fromkeys(url.rstrip("/") for url in (*given, *usable)))
     return tuple(url for url in urls if not has_loopback([url])) or urls
 

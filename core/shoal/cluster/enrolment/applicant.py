@@ -16,7 +16,6 @@ from __future__ import annotations
 import asyncio
 import hmac
 import logging
-import socket
 import ssl
 from collections.abc import Sequence
 from contextlib import suppress
@@ -42,11 +41,10 @@ from shoal.cluster.enrolment.messages import (
     send,
 )
 from shoal.errors import ConfigError, EnrolmentRefused, Unreachable
-from shoal.peers.addresses import ADDRESSES_MAX, interface_addresses
+from shoal.peers.addresses import machine_hosts
 from shoal.peers.frames import FrameError
 from shoal.peers.wrong_port import http_port_advice
 from shoal.security.certificates import (
-    HOSTS_MAX,
     CertificateError,
     Subject,
     check_issued,
@@ -54,20 +52,19 @@ from shoal.security.certificates import (
     fingerprint,
     hosts_of,
     https_roots,
-    is_host_name,
     key_hash_of,
     make_request,
     roots,
     subject_of,
     verify_statement,
 )
+from shoal.security.host_names import HOSTS_MAX, own_hosts
 from shoal.security.https import check_https, make_https_key, public_key_of, without_key
 from shoal.security.identity import (
     CERTIFICATE_FILE,
     ENROLMENT,
     joining_context,
     node_key,
-    own_hosts,
     write_identity,
 )
 from shoal.security.served_files import HTTPS_FILE
@@ -217,7 +214,7 @@ def _request(directory: Path, node_id: str | None, *, renew: bool) -> _Request:
         name = node_id or f"board-{key_hash.hex()[:12]}"
         before, https_before = _certified(directory, name)
         # Addresses come last in `before`, so the limit drops those that DHCP once gave the board.
-        hosts = tuple(dict.fromkeys((*machine_hosts(name), *before)))[:HOSTS_MAX]
+        hosts = tuple(dict.fromkeys((*own_hosts(name), *machine_hosts(), *before)))[:HOSTS_MAX]
         return _Request(name, key_hash, make_request(name, key_pem, hosts), before, https_before)
     except CertificateError as error:
         raise ConfigError("tls_dir", f"{directory}: {error}") from error
@@ -232,13 +229,6 @@ def _certified(directory: Path, node_id: str) -> tuple[tuple[str, ...], bytes]:
     with suppress(FileNotFoundError, ValueError):  # a renewal also replaces a damaged file
         https = without_key((directory / HTTPS_FILE).read_bytes())
     return hosts_of(certificate.read_bytes()), https
-
-
-def machine_hosts(node_id: str) -> tuple[str, ...]:
-    """Return this machine's host names and addresses, which the certificate must list for HTTPS clients."""
-    name = socket.gethostname()
-    named = own_hosts(name) if is_host_name(name) else ()
-    return (*own_hosts(node_id), *named, *interface_addresses()[:ADDRESSES_MAX])
 
 
 def _named(certificate: Path) -> str | None:

@@ -26,6 +26,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from shoal.peers.frames import ControlMessage, Decoder, FrameError, encode, pack, unpack
+from shoal.security.own_authority import OwnAuthority
 
 ENROLMENT_VERSION: Final = 1
 MESSAGE_BYTES_MAX: Final = 16 * 1024
@@ -76,6 +77,8 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True):
     # `progress` is a text for the user. `votes` says that the node has become a voter, which completes its admission.
     progress: str = ""
     votes: bool = False
+    # This is set if the members sign their HTTPS certificates themselves.
+    https_authority: OwnAuthority | None = None
 
 
 class Enrolled(msgspec.Struct, frozen=True, array_like=True, tag="enrolled"):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from aiohttp import web
+
 from shoal.base.findings import Finding
 from shoal.features.connectors.influx.api import InfluxApi
 from shoal.features.connectors.influx.openapi import PATHS
@@ -32,6 +34,11 @@ class Connectors(Feature):
 
     def other_paths(self) -> InfluxApi:
         return self._influx
+
+    async def admits_plain(self, request: web.BaseRequest, path: str, raw_query: str, /) -> bool:
+        if is_line_protocol := self._influx.matches(path):
+            await self._influx.check_plain(request, raw_query)
+        return is_line_protocol
 
     def start(self, host: Host) -> None:
         runner = ConnectorRunner(host.node)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from aiohttp import web
+
 from shoal.base.findings import Finding
 from shoal.features.devices import mip
 from shoal.features.devices.discovery_responder import Responder
 from shoal.features.devices.fleet import Fleet
-from shoal.features.devices.routes import ROUTES
+from shoal.features.devices.routes import DEVICE_PATHS, ROUTES
 from shoal.http.feature import Feature, Host
 from shoal.http.protocol.auth import Access
 
@@ -18,6 +20,10 @@ class Devices(Feature):
 
     routes = (*ROUTES, *mip.ROUTES)
     section = "operating"
+
+    async def admits_plain(self, _request: web.BaseRequest, path: str, _raw_query: str, /) -> bool:
+        # Both sides sign what they send on these paths, and neither sends a key.
+        return path.startswith(DEVICE_PATHS)
 
     def start(self, host: Host) -> None:
         self._fleet = Fleet(host.node, self.context.ids)

@@ -20,6 +20,8 @@ from shoal.http.protocol.negotiation import BINARY
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Body, Response, Route, RouteTable
 
+DEVICE_PATHS: Final = "/d/v1/"
+"""How the paths begin that microcontrollers call."""
 _DEVICES: Final = "/v1/mp/devices"
 _DEVICE: Final = _DEVICES + "/{device}"
 _RELEASE: Final = "/v1/mp/releases/{target}"
@@ -168,7 +170,7 @@ async def _current_fleet(call: Call) -> Fleet:
 def _device_route(action: Action, summary: str, responses: dict[int, str]) -> Route[Call]:
     return Route(
         "POST",
-        f"/d/v1/{{device}}/{{log}}/{action}",
+        f"{DEVICE_PATHS}{{device}}/{{log}}/{action}",
         partial(exchange, action),
         NoQuery,
         None,

@@ -25,6 +25,7 @@ from shoal.http.protocol.browser_guard import BrowserGuard
 from shoal.http.protocol.budget import MemoryBudget, Share
 from shoal.http.protocol.connections import Connection
 from shoal.http.protocol.interruption import Interruptible, Watchdog
+from shoal.http.protocol.plain_requests import PlainRequests
 from shoal.http.protocol.routing import Route
 from shoal.http.protocol.token_changes import TokenChanges
 from shoal.model.backup_rounds import Changes, Cursor, FolderFacts
@@ -319,6 +320,7 @@ class Context:
         self.authenticator = authenticator
         self.tokens = TokenChanges(TokenFile(config.data_dir))
         self.browsers = BrowserGuard(config.http.allowed_hosts, config.http.allowed_origins)
+        self.plain = PlainRequests(authenticator, now_ms)
         self.ids = EventIds(now_ms=now_ms)
         self.now_ms = now_ms
         self.bodies = BodyReader(config.limits, config.http.body_timeout_ms)

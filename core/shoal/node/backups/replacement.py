@@ -36,6 +36,7 @@ from shoal.node.backups.sealed import Sealed
 from shoal.node.backups.secret_rows import read_documents, write_documents
 from shoal.node.backups.secrets import Documents, Secrets, missing_secrets, with_secrets
 from shoal.node.backups.token_histories import note_histories
+from shoal.security.own_authority import adopt_authority
 from shoal.security.token_rules import shown, without_those_of_boards
 from shoal.security.tokens import Token, TokenFile
 from shoal.storage.backups.selection import open_files
@@ -47,6 +48,10 @@ from shoal.system.node_files import KEPT_FILES
 from shoal.system.ownership import make_directory_like
 
 _NO_TOKENS: Final = "access tokens that only the backup's node had: create them with `shoal tokens create`"
+_NO_AUTHORITY: Final = (
+    "HTTPS in the clients of the backup's node: give them https:// URLs and this node's https-ca.pem, or see "
+    "`shoal manual operate/service`"
+)
 _OF_BOARD: Final = (
     "its name marks it as a board's or a command's own, and those make new ones. If you made it, create another "
     "with `shoal tokens create`"
@@ -99,6 +104,7 @@ class Replacement:
         make_directory_like(to, config.data_dir)
         backups, rounds = open_files(files, progress)
         self._layout = layout_of(target)
+        self._without_authority = [_NO_AUTHORITY] if config.http.tls == "auto" else []
         # A history's *origins* are the histories from whose backups it was restored. Together they are its *lineage*.
         self._backup_history = backups[-1].head.history
         self._backup_lineage = {self._backup_history, *backups[-1].head.origins}
@@ -142,11 +148,18 @@ class Replacement:
             is_own = not {self._backup_history, *(each.histories[-1] for each in sealed.current)}.isdisjoint(
                 token_histories
             )
+            # The node's own authority may have replaced a stolen one, so it stays. This precedes the tokens, after
+            # which a repeated restore counts as the node's own.
+            if not is_own:
+                if authority := sealed.current[0].https_authority:
+                    adopt_authority(tokens_dir, authority)
+                else:
+                    set_again += self._without_authority
             added, doubtful = _add_tokens(tokens_dir, sealed.current, is_own=is_own, is_related=is_related)
             set_again += (f"the token {each.id} {each.name}, unless you have revoked it" for each in doubtful)
             left_out = _left_out(tokens_dir, carried, _REVOKED_HERE if is_own else _REVOKED_THERE)
         elif self._backup_history not in token_histories:
-            set_again.insert(0, _NO_TOKENS)
+            set_again[:0] = [_NO_TOKENS, *self._without_authority]
         node = self._node
         return Restored(node.node_id, node.cluster_id, "", [*map(shown, added)], set_again, left_out)
 

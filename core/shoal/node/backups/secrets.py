@@ -27,6 +27,7 @@ from msgspec.json import decode, encode
 
 from shoal.model.encoding.names import ALARM_COLLECTION, COLLECTIONS, DEVICE_REGISTRY, is_session
 from shoal.outbound.urls import hide_secrets, lacks_secrets
+from shoal.security.own_authority import OwnAuthority
 from shoal.security.tokens import Token
 
 _SPARE_CLIENT_ID: Final = "carried_id"
@@ -64,6 +65,9 @@ class Secrets(msgspec.Struct, frozen=True):
     histories: tuple[str, ...] = ()
     tokens: tuple[Token, ...] = ()
     stores: dict[str, StoreSecrets] = {}
+    # With these two, a new card accepts the senders of the former one.
+    https_authority: OwnAuthority | None = None
+    plain_line_protocol: bool = False
 
 
 def secrets_in(documents: Documents) -> StoreSecrets:

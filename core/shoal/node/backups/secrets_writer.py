@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 import apsw
+from msgspec.structs import replace
 
 from shoal.base.findings import Finding
 from shoal.base.installation import fitting
@@ -24,6 +25,7 @@ from shoal.node.backups.secret_rows import read_documents
 from shoal.node.backups.secrets import Secrets, StoreSecrets, secrets_in
 from shoal.node.backups.token_histories import note_histories
 from shoal.security.backup_key import ensure_key, read_key
+from shoal.security.own_authority import read_authority
 from shoal.security.tokens import TokenFile
 from shoal.storage.backups.directory import BackupDirectory
 from shoal.storage.backups.layout import Line
@@ -53,6 +55,7 @@ class SecretsWriter:
         flush: Callable[[], None],
         entropy: Callable[[int], bytes],
         is_new: bool = False,
+        plain_line_protocol: bool = False,
     ) -> None:
         self._key_file = key_file
         self._data_dir = data_dir
@@ -62,6 +65,7 @@ class SecretsWriter:
         self._flush = flush
         self._entropy = entropy
         self._may_generate = is_new
+        self._plain_line_protocol = plain_line_protocol
         self._seen: tuple[str | None, Secrets] | None = None
         """The key, unless it is missing, and the secrets, as `read` last found them. It is None after a failed read."""
         self.failure: Finding | None = None
@@ -78,10 +82,13 @@ class SecretsWriter:
     async def read(self) -> None:
         """Read the key and the secrets, without committing anything."""
         try:
-            key, tokens = await asyncio.to_thread(lambda: (self._key(), self._tokens.tokens()))
+            key, tokens, authority = await asyncio.to_thread(
+                lambda: (self._key(), self._tokens.tokens(), read_authority(self._data_dir))
+            )
             self._flush()
             stores = await run_job(self._writer, self._of_stores)
-            self._seen = key, Secrets((), tuple(sorted(tokens, key=lambda each: each.id)), stores)
+            by_id = tuple(sorted(tokens, key=lambda each: each.id))
+            self._seen = key, Secrets((), by_id, stores, authority, self._plain_line_protocol)
         except _FAILURES as error:
             self._seen = None
             self._fail(error)
@@ -120,7 +127,7 @@ class SecretsWriter:
         except OSError as error:
             self._fail(error)
             return
-        secrets = Secrets(histories, secrets.tokens, secrets.stores)
+        secrets = replace(secrets, histories=histories)
         self.failure = None
         if warning := await run_job(worker, partial(self._replace, directory, line.path, secrets, key)):
             warn(warning)
@@ -132,11 +139,7 @@ class SecretsWriter:
         try:
             found = unseal(versions[-1], key) if versions else None
             # Members that share a folder have had different histories, which is no reason to write.
-            if (
-                found
-                and len(versions) == 1
-                and (found.tokens, found.stores) == (secrets.tokens, secrets.stores)
-            ):
+            if found and len(versions) == 1 and replace(found, histories=secrets.histories) == secrets:
                 return ""
         except InvalidRequest:
             # `unseal` raises this if the key does not fit.

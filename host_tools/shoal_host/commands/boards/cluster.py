@@ -33,10 +33,10 @@ from shoal_host.admin.diagnosis import (
     accepts_writes,
     best_view,
     diagnose,
-    https_advice,
     margin_of,
     member_rows,
     on_jetstream,
+    plain_http,
     printed,
     severity,
 )
@@ -84,9 +84,8 @@ def status(*, target: Target, as_json: bool) -> None:
     """
     responses = with_cluster(target, lambda client: client.query_members())
     found = views(responses)
-    unencrypted = with_cluster(target, lambda client: https_advice(client, responses))
     view = best_view(found)
-    findings = diagnose(responses) + unencrypted
+    findings = diagnose(responses) + plain_http(responses)
     good = accepts_writes(findings)
     with exiting_with(0 if good else UNAVAILABLE):
         if as_json:

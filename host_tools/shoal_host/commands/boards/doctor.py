@@ -29,7 +29,7 @@ from shoal_host.admin.cluster_client import (
     open_cluster,
     reported_views,
 )
-from shoal_host.admin.diagnosis import NOT_CHECKED, diagnose, https_advice
+from shoal_host.admin.diagnosis import NOT_CHECKED, diagnose, plain_http
 from shoal_host.arguments.options import Target, examples, target_options
 from shoal_host.terminal.exits import ERROR, advice, exiting_with, one_line
 from shoal_host.terminal.output import print_json, print_table
@@ -103,13 +103,12 @@ async def _run_checks(config: str | None, target: Target) -> list[Check]:
         for other in responses:
             if other.url not in client.urls and other.view is not None:
                 rows += await _check_member(client, other.url, of_cluster or ())
-        unencrypted = await https_advice(client, responses)
     found = reported_views(responses)
     if settings is not None and settings.mode == "cluster":
         rows += await _discovery(settings, found)
     if identity is not None:
         rows += await _peer_ports(identity, found, () if settings is None else settings.seeds)
-    rows += [Check("HTTPS", "warning", one_line(each.what), each.remedy) for each in unencrypted]
+    rows += [Check("HTTPS", "warning", one_line(each.what), each.remedy) for each in plain_http(responses)]
     return rows if of_cluster is None else rows + _quorum(of_cluster)
 
 
@@ -160,7 +159,8 @@ def _https(settings: Config) -> list[Check]:
 
     certificate = settings.http.tls_cert
     key = settings.http.tls_key
-    if certificate is None or key is None:
+    # With `auto`, the node writes these files itself when it starts.
+    if certificate is None or key is None or settings.http.tls == "auto":
         return []
     certificate, key = ServedFiles(certificate, key, settings.tls_dir).choose()
     try:

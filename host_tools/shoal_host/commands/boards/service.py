@@ -54,7 +54,9 @@ def service() -> None:
 def install(*, listen: str | None, dry_run: bool, root: Path) -> None:
     """Install and start the node and the board agent.
 
-    This creates the user shoal, the data directory /var/lib/shoal and an admin token, which is shown only once.
+    This creates the user shoal, the data directory /var/lib/shoal, a certificate for HTTPS and an admin token, which is
+    shown only once.
+
     Run it again after an upgrade: it keeps the data, the settings and the tokens, and restarts both services.
 
     If /etc/shoal/shoald.env or its SHOAL_CONFIG file names directories for backups, archives or data, the command lets

@@ -80,8 +80,8 @@ def provision(
 ) -> None:
     """Make and register the key and settings of a device.
 
-    The device gets the addresses of the cluster's nodes, and for HTTPS the certificate in --ca-file. The password for
-    --wifi is asked for, or read from standard input.
+    The device gets the addresses of the cluster's nodes with the scheme of --url, and for HTTPS the certificate in
+    --ca-file. The password for --wifi is asked for, or read from standard input.
 
     If you run the command again, the device keeps its key and any settings that you omit. The key is registered
     again, which is needed after a node was restored from a backup.
@@ -167,11 +167,12 @@ def _register_all(target: Target, mp_dir: Path, *, as_json: bool) -> None:
         raise Failure(f"{mp_dir} has no devices: pass the --mp-dir that you used for provisioning", NOT_FOUND)
     warnings = []
     with steps(quiet=True) as step:
+        view = views(with_cluster(target, ClusterClient.query_members))[0]
         for name in errors:
             step(f"registering {name}")
             try:
                 register(target, mp_dir, settings := load_settings(mp_dir, name))
-                warnings += scheme_warnings(settings, target.urls)
+                warnings += scheme_warnings(settings, view)
             except (Failure, InvalidRequest) as error:  # one bad file must not block the other devices
                 errors[name] = str(error)
     if as_json:

@@ -148,9 +148,7 @@ function certificateCards(certificates) {
 	if (!certificates.length)
 		return card(
 			"Certificate",
-			hint(
-				"This board has none, so its connections are not encrypted. To serve HTTPS, set `http.tls_cert` and `http.tls_key`. Each microcontroller then needs a cable.",
-			),
+			hint("This board has none, so its connections are not encrypted. To serve HTTPS, see `shoal manual operate/security`."),
 		);
 	return certificates.map(({ use, subject, issuer, names, not_after, sha256 }) => {
 		const leftS = (Date.parse(not_after) - Date.now()) / 1000;

@@ -100,7 +100,10 @@ function appendCard() {
 		hint("Paste this into a terminal. Any program can send the same request."),
 		block(appendCommand(isHttps)),
 		session.token && hint("It asks for your token, unless `SHOAL_TOKEN` is set."),
-		isHttps && hint("If the certificate is from `shoal ca`, first run `export SHOAL_CA_FILE=shoal-ca/ca.pem`."),
+		isHttps &&
+			hint(
+				"First name the certificate authority, as in `export SHOAL_CA_FILE=/etc/shoal/https-ca.pem` for a service, or `shoal-ca/ca.pem`.",
+			),
 	);
 }
 
