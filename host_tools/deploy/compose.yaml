@@ -12,7 +12,7 @@ services:
       SHOAL_AWAIT_TOKEN: "true"
     # The node serves plain HTTP, so its owner must say who may reach it.
     ports:
-      - "${BIND_ADDRESS:?add BIND_ADDRESS=127.0.0.1 to the file .env, or 0.0.0.0 for plain HTTP on the network}:4589:4589"
+      - "${BIND_ADDRESS:?add BIND_ADDRESS=127.0.0.1 to .env, or 0.0.0.0 for plain HTTP on the network}:4589:4589"
     volumes: ["data:/var/lib/shoal"]
     read_only: true
     cap_drop: [ALL]

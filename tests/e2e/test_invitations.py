@@ -52,13 +52,14 @@ class Boards:
         self.nodes: dict[str, Process] = {}
         self.listen: dict[str, str] = defaultdict(lambda: f"127.0.0.1:{free_port()}")
         self.first = {"SHOAL_LISTEN": self.listen["one"], "SHOAL_NODE_ID": "one"}
+        self.others: dict[str, str] = {}
         self.scheme = "http"
         self.token = ""
 
     async def spawn(self, line: str) -> Process:
         program, *arguments = line.split()
         environ = clean_environ() | {"SHOAL_DISCOVERY_METHODS": "static", "SHOAL_DISCOVERY_DEVICE_PORT": "0"}
-        environ |= self.first if "--data-dir one" in line else {}
+        environ |= self.first if "--data-dir one" in line else self.others
         path = Path(sys.executable).with_name(program)
         process = await asyncio.create_subprocess_exec(
             path, *arguments, cwd=self.root, env=environ, stdin=PIPE, stdout=PIPE, stderr=PIPE
@@ -269,6 +270,31 @@ async def test_the_first_node_keeps_its_certificate_and_a_joiner_keeps_its_event
     boards.scheme, aside = "http", f"two/before-join-{read_invitation(line).id}"
     await boards.start(aside)
     assert "measured" in await boards.run(f"read own-1 {boards.at(aside)}")
+
+
+async def test_one_file_verifies_all_boards_of_a_node_that_signs_its_own_certificate(boards: Boards) -> None:
+    boards.first |= {"SHOAL_HTTP_TLS": "auto"}
+    boards.others = {"SHOAL_HTTP_TLS": "auto"}
+    await boards.start("two")  # It makes an authority of its own.
+    await boards.kill("two")
+    await boards.begin()
+    await asyncio.to_thread(shutil.copy, boards.root / "one/https-ca.pem", boards.root / "first.pem")
+    await boards.join("two", *await boards.invite("two --data-dir one", first=True))
+    boards.others, boards.scheme = {}, "https"
+    await boards.join("three", *await boards.invite(f"three --ca-dir one/shoal-ca {boards.at('two')}"))
+    status = json.loads(await boards.run(f"cluster status --json {boards.at('three')} --ca-file first.pem"))
+    assert status["findings"] == []
+    assert {each["url"] for each in status["cluster"]["members"]} == {
+        f"https://{boards.listen[name]}" for name in ("one", "two", "three")
+    }
+
+
+async def test_a_board_with_its_own_certificate_gives_that_up_for_a_plain_cluster(boards: Boards) -> None:
+    boards.others = {"SHOAL_HTTP_TLS": "auto"}
+    await boards.begin()
+    await boards.join("two", *await boards.invite("two --data-dir one", first=True))
+    status = json.loads(await boards.run(f"cluster status --json {boards.at('one')}"))
+    assert {each["url"].partition(":")[0] for each in status["cluster"]["members"]} == {"http"}
 
 
 async def test_after_an_unused_invitation_the_node_can_be_restored_and_salvaged(

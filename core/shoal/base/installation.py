@@ -1,11 +1,14 @@
-"""Chooses the advice that the owner of this node can follow."""
+"""Knows how this node is installed, and chooses the advice that its owner can follow."""
 
 from __future__ import annotations
 
 import os
-from typing import Literal
+from pathlib import Path
+from typing import Final, Literal
 
 Installation = Literal["plain", "embedded", "service", "card"]
+SERVICE_CA_FILE: Final = Path("/etc/shoal/https-ca.pem")
+"""Where all users find the authority that has signed the certificates of a service and its cluster."""
 
 
 def this_installation() -> Installation:

@@ -30,6 +30,7 @@ import msgspec
 
 from shoal.__main__ import read_config
 from shoal.base.address import is_loopback, join_address, split_address
+from shoal.base.installation import SERVICE_CA_FILE
 from shoal.base.portable.machine import require_linux
 from shoal.config import Config, load
 from shoal.errors import ConfigError
@@ -39,7 +40,6 @@ from shoal.security.token_rules import SERVICE_AGENT, without_those_of_boards
 from shoal.security.tokens import TokenFile, find, make_token
 from shoal.system.durable import write_durably
 from shoal.system.node_files import MEMBER_DIR, OWN_CA_FILE, entries_of
-from shoal_host.arguments.options import SERVICE_CA_FILE
 from shoal_host.local.data_dir import in_use
 from shoal_host.local.node import require_free
 from shoal_host.local.service_https import advice_for_clients, publish_authority
@@ -187,8 +187,8 @@ def plan_install(system: System, installation: Installation, listen: str | None)
             )
         steps.append(Step(f"create {data_dir}", partial(_make_data_dir, system, data_dir)))
     steps += [_ownership(system, each) for each in directories]
-    # Create the tokens before writing the settings, so that the node never listens on the LAN without a token.
-    token_steps, summary = _plan_tokens(system, data_dir)
+    # Create the token before writing the settings, so that the node never listens on the LAN without a token.
+    token_steps, summary = _plan_admin_token(data_dir)
     steps += token_steps
     if config.backup_key_file:
         key_file = system.path(DATA_DIR / config.backup_key_file)
@@ -198,6 +198,8 @@ def plan_install(system: System, installation: Installation, listen: str | None)
     summary += _addresses(system, config)
     steps += _plan_https(system, config, data_dir, summary)
     steps += _writing(settings_file, settings, 0o600)
+    # This follows the settings, because `_is_new` takes its file for a sign that they are complete.
+    steps += _plan_agent_token(system, data_dir)
     node_unit = with_access(_unit(NODE, installation, config), directories)
     steps += _writing(system.path(_UNIT_DIR / NODE), node_unit, 0o644)
     agent_unit = _with_name(_unit(AGENT, installation, config), data_dir / MEMBER_DIR / AGENT_NAME_FILE)
@@ -210,11 +212,10 @@ def plan_install(system: System, installation: Installation, listen: str | None)
 
 
 def _is_new(system: System, config: Config) -> bool:
-    """Return whether no service has run with these settings. Its owner may have written them beforehand."""
-    has_run = system.path(_UNIT_DIR / NODE).exists() or entries_of(
-        system.path(DATA_DIR / config.data_dir), "history"
-    )
-    return not (system.path(SETTINGS).exists() and has_run)
+    """Return whether these settings have never been installed. Their owner may have written them beforehand."""
+    was_installed = any(system.path(file).exists() for file in (_AGENT_SETTINGS, _UNIT_DIR / NODE))
+    has_events = entries_of(system.path(DATA_DIR / config.data_dir), "history")
+    return not (system.path(SETTINGS).exists() and (was_installed or has_events))
 
 
 def _plan_https(system: System, config: Config, data_dir: Path, summary: list[str]) -> list[Step]:
@@ -379,9 +380,8 @@ def _provide_key(system: System, file: Path, key: str | None = None) -> None:
         )
 
 
-def _plan_tokens(system: System, data_dir: Path) -> Plan:
+def _plan_admin_token(data_dir: Path) -> Plan:
     tokens = TokenFile(data_dir)
-    agent_file = system.path(_AGENT_SETTINGS)
     plan = Plan([], [])
     of_users = without_those_of_boards(tokens.tokens())
     if any(token.role == "admin" and not token.streams for token in of_users):
@@ -392,10 +392,15 @@ def _plan_tokens(system: System, data_dir: Path) -> Plan:
     elif not (data_dir / MEMBER_DIR).exists():  # An invited node receives the tokens of its cluster.
         description = "create an admin token; from then on, requests without a token are refused"
         plan.steps.append(Step(description, partial(_make_admin_token, tokens)))
-    if find(tokens.tokens(), _variables(_read(agent_file)).get("SHOAL_TOKEN", "")) is None:
-        description = f"create a token for the agent, in {agent_file}"
-        plan.steps.append(Step(description, partial(_make_agent_token, tokens, agent_file)))
     return plan
+
+
+def _plan_agent_token(system: System, data_dir: Path) -> list[Step]:
+    tokens = TokenFile(data_dir)
+    file = system.path(_AGENT_SETTINGS)
+    if find(tokens.tokens(), _variables(_read(file)).get("SHOAL_TOKEN", "")) is not None:
+        return []
+    return [Step(f"create a token for the agent, in {file}", partial(_make_agent_token, tokens, file))]
 
 
 def _make_admin_token(tokens: TokenFile) -> None:

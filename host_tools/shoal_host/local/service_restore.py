@@ -27,6 +27,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from shoal.base.installation import SERVICE_CA_FILE
 from shoal.firmware.device import Restored
 from shoal.node.backups.replacement import Replacement, copy_kept_files, exchange
 from shoal.node.backups.sealed import Sealed
@@ -39,7 +40,6 @@ from shoal.storage.recovery import Lock
 from shoal.system.durable import locked, move_durably, sync_directory, write_durably
 from shoal.system.node_files import entries_of, set_aside
 from shoal.system.ownership import make_directories
-from shoal_host.arguments.options import SERVICE_CA_FILE
 from shoal_host.local.service import (
     AGENT,
     NODE,

@@ -13,6 +13,7 @@ import pytest
 import shoal
 from shoal.client.retry import RetryPolicy
 from shoal.errors import ConfigError, Unreachable
+from shoal.http.tls import load_certificate
 from shoal.security import key_watch
 from shoal.security.authority import load_authority
 from shoal.security.certificates import hosts_of
@@ -125,16 +126,21 @@ async def test_a_refused_certificate_names_the_remedy(tmp_path: Path) -> None:
 
 async def test_a_url_with_the_wrong_scheme_is_explained(tmp_path: Path) -> None:
     tls_dir = await keys(tmp_path)
-    for settings, scheme, wrong in (
-        ({"tls_dir": str(tls_dir)}, "http:", "is this its HTTP port"),
-        ({"http.tls": "certificate"}, "https:", "does it serve HTTPS"),
+    tls = await asyncio.to_thread(load_certificate, tls_dir / "cert.pem", tls_dir / "key.pem")
+    async with (
+        await asyncio.get_running_loop().create_server(asyncio.Protocol, "127.0.0.1", 0, ssl=tls) as proxy,
+        running_node(tmp_path / "data", {}) as node,
     ):
-        async with running_node(tmp_path / "data", settings) as node:
-            url = scheme + node.url.partition(":")[2]
+        proxy_url = f"https://127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+        for right, scheme, wrong in (
+            (proxy_url, "http:", "is this its HTTP port"),
+            (node.url, "https:", "does it serve HTTPS"),
+        ):
+            url = scheme + right.partition(":")[2]
             async with shoal.connect(url, ca_file=tls_dir / "ca.pem", retry=ONCE) as store:
                 with pytest.raises(Unreachable, match=wrong) as raised:
                     await store.streams.read("s", 0, 1)
-            assert (f"use {node.url}" in advice(raised.value)) is (scheme == "http:")
+            assert (f"use {right}" in advice(raised.value)) is (scheme == "http:")
 
 
 async def test_a_renewed_certificate_keeps_its_host_names_and_adds_new_ones(tmp_path: Path) -> None:

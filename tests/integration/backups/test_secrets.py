@@ -4,17 +4,20 @@ import asyncio
 import errno
 import json
 import shutil
+import ssl
 import time
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 from pathlib import Path
 
+import aiohttp
 import pytest
 
 from shoal.node.backups import secrets_writer
 from shoal.security.backup_key import read_key
 from shoal.security.tokens import TokenFile, find, token_id
 from shoal.storage.backups.directory import BackupDirectory
+from shoal.system.durable import write_durably
 from shoal.types import timestamp
 from shoal_host.local import service, service_restore
 from tests.support.fakes.device_sender import Sender
@@ -54,9 +57,10 @@ class Service:
         self.agent = TokenFile(self.data).add("admin", name="board agent")
 
     @asynccontextmanager
-    async def running(self, every="1s"):
+    async def running(self, every="1s", **http):
         settings = {"backup_dir": str(self.stick), "backup_key_file": str(self.key), "backup_every": every}
-        async with running_node(self.data, settings) as node:
+        async with running_node(self.data, settings | {"http": http}) as node:
+            node.url = node.url.replace("https:", "http:")
             node.session.headers.update(bearer(self.admin))
             yield node
 
@@ -117,6 +121,43 @@ async def test_secrets_outlive_two_cards_with_one_key(services):
     assert "KEY_FILE=/etc/shoal/backup-key" in await asyncio.to_thread(
         new.key.with_name("shoald.env").read_text
     )
+
+
+@pytest.mark.slow
+async def test_the_senders_of_a_dead_card_trust_its_successor_but_a_stolen_authority_never_returns(services):
+    first, new, _ = services
+    settings = new.key.with_name("shoald.env")
+    await asyncio.to_thread(write_durably, settings, b"SHOAL_HTTP_TLS=auto\n")
+
+    async def authority(place):
+        return await asyncio.to_thread((place / "https-ca.pem").read_text)
+
+    async def is_trusted(ca_file):
+        async with running_node(new.data, {"http.tls": "auto"}) as node:
+            tls = await asyncio.to_thread(ssl.create_default_context, cafile=ca_file)
+            with suppress(aiohttp.ClientConnectorCertificateError):
+                return (await node.call("GET", "/livez", ssl=tls)).status == 200
+        return False
+
+    async with first.running(tls="auto", plain_line_protocol=True) as node:
+        await backed_up(node)
+    for file in await first.files("*.s*"):
+        assert b"PRIVATE KEY" not in await asyncio.to_thread(file.read_bytes)
+    assert not await is_trusted(first.data / "https-ca.pem")
+    own = await authority(new.data)
+    assert "https-ca.pem" in str((await new.restore())["set_again"])
+
+    report = await new.restore("--key-file", first.key)
+    assert "https-ca.pem" not in str(report["set_again"])
+    assert await is_trusted(first.data / "https-ca.pem")
+    assert await authority(settings.parent) == await authority(first.data)
+    assert await authority(Path(report["former_data"])) == own
+    assert "SHOAL_HTTP_PLAIN_LINE_PROTOCOL=true" in await asyncio.to_thread(settings.read_text)
+
+    await asyncio.to_thread((new.data / "https-authority.json").unlink)
+    assert not await is_trusted(first.data / "https-ca.pem")
+    await new.restore("--key-file", first.key)
+    assert not await is_trusted(first.data / "https-ca.pem")
 
 
 @pytest.mark.slow

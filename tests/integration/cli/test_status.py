@@ -339,10 +339,8 @@ async def test_plain_http_is_a_note(node, monkeypatch):
     monkeypatch.setattr(SingleNode, "view", lambda self: view(self) | {"plain_http": True})
     (note,) = (await report(node.url))["notes"]
     assert "use plain HTTP" in note["what"]
-    assert "cable" not in str(note)
-    await node.call("PUT", "/v1/mp/devices/barn", {"key": "00" * 32})
-    for command in (["status"], ["cluster", "status"], ["doctor"]):
-        assert "needs a cable" in (await shoal(*command, "--json", "--url", node.url)).stdout
+    for command in (["cluster", "status"], ["doctor"]):
+        assert "use plain HTTP" in (await shoal(*command, "--json", "--url", node.url)).stdout
 
 
 @pytest.mark.slow

@@ -5,11 +5,13 @@ The service never listens on the LAN without a token, and a repeat makes no seco
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import shlex
 import shutil
 import socket
+import ssl
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -92,12 +94,17 @@ def test_an_installation_has_a_user_tokens_and_enabled_units_whatever_the_umask(
     rights = [(token.role, token.name) for token in (find(kept, admin), find(kept, agent))]
     assert rights == [("admin", "admin"), ("admin", "board agent")]
     assert not [path for path, content in contents(root).items() if admin.encode() in (content or b"")]
-    assert (root / SETTINGS).read_text() == "SHOAL_LISTEN=0.0.0.0:4589\n"
+    assert (root / SETTINGS).read_text() == "SHOAL_LISTEN=0.0.0.0:4589\nSHOAL_HTTP_TLS=auto\n"
     modes = {DATA: 0o700, "etc/shoal": 0o755, "etc/shoal/agent.env": 0o600, f"{UNITS}/{NODE}": 0o644}
+    modes |= {
+        "etc/shoal/https-ca.pem": 0o644,
+        f"{DATA}/https-authority.json": 0o600,
+        f"{DATA}/https.pem": 0o600,
+    }
     assert {name: (root / name).stat().st_mode & 0o777 for name in modes} == modes
     assert {link.name for link in (root / UNITS / "multi-user.target.wants").iterdir()} == {NODE, AGENT}
     (uid,) = re.findall(r"(?m)^shoal:x:(\d+):.*nologin$", (root / "etc/passwd").read_text())
-    owners = {path.stat().st_uid for path in (root / DATA, root / DATA / "tokens.json")}
+    owners = {path.stat().st_uid for path in (root / DATA, *(root / DATA).iterdir())}
     assert owners == {os.geteuid() or int(uid)}
 
     succeed(root, "uninstall")
@@ -143,7 +150,7 @@ def test_a_node_on_all_interfaces_is_announced_by_its_address_and_name(root: Pat
     monkeypatch.setattr("shoal.peers.addresses.interface_addresses", lambda: ["127.0.0.1", "192.0.2.7"])
     monkeypatch.setattr(socket, "gethostname", lambda: "barn.lan")
     printed = succeed(root, "install", "--listen", "0.0.0.0:4600")
-    assert "http://192.0.2.7:4600 or http://barn.local:4600" in printed
+    assert "https://192.0.2.7:4600 or https://barn.local:4600" in printed
     assert "SHOAL_URL=http://127.0.0.1:4600" in (root / UNITS / AGENT).read_text()
 
 
@@ -172,7 +179,7 @@ def test_a_dry_run_shows_the_steps_and_takes_none(root: Path, calls: Path) -> No
         assert [line for line in succeed(root, action).splitlines() if line in planned] == planned
 
 
-@pytest.mark.parametrize("taken", range(1, 9))
+@pytest.mark.parametrize("taken", range(1, 10))
 def test_an_interrupted_installation_has_no_address_without_a_token_and_can_be_completed(
     root: Path, calls: Path, taken: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -182,6 +189,26 @@ def test_an_interrupted_installation_has_no_address_without_a_token_and_can_be_c
     assert TokenFile(root / DATA).tokens() or not (root / SETTINGS).exists()
     assert len(tokens_in(capsys.readouterr().out + succeed(root, "install"))) == 1
     assert [token.name for token in TokenFile(root / DATA).tokens()] == ["admin", "board agent"]
+    assert "SHOAL_HTTP_TLS=auto" in (root / SETTINGS).read_text()
+
+
+@pytest.mark.parametrize(
+    ("earlier", "setting", "gets_https"),
+    [
+        ("etc/shoal/other", "SHOAL_STORE=farm", True),
+        ("etc/shoal/other", "SHOAL_HTTP_TLS=certificate", False),
+        ("etc/shoal/other", "SHOAL_TLS_DIR=/etc/shoal/tls", False),
+        ("etc/shoal/agent.env", "", False),
+        (f"{DATA}/journal/segment", "", False),
+    ],
+    ids=["prepared settings", "declined", "own certificate", "uninstalled", "has run"],
+)
+def test_only_a_new_installation_gets_a_certificate(root: Path, calls: Path, earlier, setting, gets_https):
+    put(root / earlier, "")
+    put(root / SETTINGS, settings := f"SHOAL_LISTEN={service.DEFAULT_LISTEN}\n{setting}\n")
+    succeed(root, "install")
+    assert (root / SETTINGS).read_text() == settings + "SHOAL_HTTP_TLS=auto\n" * gets_https
+    assert (root / "etc/shoal/https-ca.pem").exists() is gets_https
 
 
 def test_a_failed_start_is_reported_and_the_token_is_not_lost(root: Path, calls: Path, monkeypatch) -> None:
@@ -222,7 +249,7 @@ def test_a_manual_installation_keeps_its_data_directory_token_and_https(root: Pa
     port = free_port()
     assert not tokens_in(succeed(root, "install", "--listen", f"127.0.0.1:{port}"))
     assert (len(TokenFile(root / "mnt/usb").tokens()), (root / DATA).exists()) == (2, False)
-    client = f"SHOAL_URL=https://localhost:{port} SHOAL_STORE=farm SHOAL_CA_FILE=/etc/shoal/tls/ca.pem"
+    client = f"SHOAL_URL=http://127.0.0.1:{port} SHOAL_STORE=farm SHOAL_CA_FILE=/etc/shoal/tls/ca.pem"
     assert f"\nEnvironment={client}\n" in (root / UNITS / AGENT).read_text()
 
 
@@ -326,6 +353,19 @@ def test_the_commands_of_the_units_record_the_board_and_a_sensor(root: Path) -> 
             eventually_sync(lambda stream_id=stream_id: store.streams.exists(stream_id))
         assert store.streams.read("ds18b20-0b")[0].data == {"celsius": 21.5}
         eventually_sync(store.retention.list)  # Wait for the agent to set its retention policy.
+
+
+@pytest.mark.slow
+def test_the_printed_fingerprint_and_file_fit_the_certificate_that_is_served(root: Path, calls, monkeypatch):
+    monkeypatch.setattr(service, "is_loopback", lambda _: False)
+    printed = succeed(root, "install")
+    host, port = service.DEFAULT_LISTEN.split(":")
+    with started(root, (root / UNITS / NODE).read_text()) as node:
+        assert f"https://{host}:{port}" in node.stdout.readline()
+        ca_file = re.search(r"a copy of (.*), which is not secret", printed)[1]
+        served = ssl.get_server_certificate((host, int(port)), ca_certs=ca_file)
+    assert f"  {hashlib.sha256(ssl.PEM_cert_to_DER_cert(served)).hexdigest()}\n" in printed
+    assert "PRIVATE" not in Path(ca_file).read_text()
 
 
 def directives(root: Path, name: str) -> list[str]:

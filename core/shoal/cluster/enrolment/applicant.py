@@ -140,7 +140,7 @@ async def ask_inviter(
     Raises EnrolmentRefused, Unreachable, OSError.
     """
     key_pem = await asyncio.to_thread(node_key, directory)
-    hosts = await asyncio.to_thread(machine_hosts, node_id)
+    hosts = (*own_hosts(node_id), *await asyncio.to_thread(machine_hosts))
     https_key = make_https_key()
     try:
         pem = make_request(node_id, key_pem, tuple(dict.fromkeys(hosts))[:HOSTS_MAX])
