@@ -143,8 +143,8 @@ quick-firmware-test: $(SLOW)  ## The same, but it boots only a dead card and its
 	$(BIN)/pytest tests/firmware -m 'not soak and not boots' --timeout=900 --durations=10 $(ARGS)
 
 .PHONY: service-test
-service-test: service-wheels build/service/debian  ## Follow the manual on Debian under systemd-nspawn; needs root, mmdebstrap, systemd-container and iproute2.
-	@hash systemd-nspawn ip || { echo "run first: apt install systemd-container iproute2" >&2; exit 1; }
+service-test: service-wheels build/service/debian $(SLOW) $(PAGE)  ## Follow the manual on Debian under systemd-nspawn; needs root, mmdebstrap, systemd-container, iproute2, chromium and npm.
+	@hash systemd-nspawn ip chromium || { echo "run first: apt install systemd-container iproute2 chromium" >&2; exit 1; }
 	unshare --mount --net $(BIN)/pytest tests/service --exitfirst --timeout=900 $(ARGS)
 
 .PHONY: container-test

@@ -78,6 +78,10 @@ def owner(engine):
     return Owner(engine)
 
 
+def test_compose_stops_until_it_knows_who_may_reach_the_node(engine):
+    assert "add BIND_ADDRESS=127.0.0.1" in engine.run("docker compose up --detach", within=DEPLOY, fails=True)
+
+
 def test_one_command_starts_a_node_that_admits_nobody(owner, engine):
     engine.run(commands(PAGE, "One node")[0].rsplit("\n", 2)[0])
     patiently(owner.is_ready)
@@ -93,6 +97,7 @@ def test_one_more_gives_its_token(owner, engine):
     owner.append()
     assert b"<html" in owner.call("/")
     assert "All is well" in owner.shoal("status")
+    assert engine.run("podman port shoal").split() == ["4589/tcp", "->", "127.0.0.1:4589"]
     engine.run("podman exec shoal python -m shoal_host.local.probe")
 
 
@@ -158,7 +163,9 @@ def test_the_last_release_without_compose_is_upgraded_to_this_one_with_it(owner,
     owner.append()
     latest = json.loads(owner.call("/v1/cluster/level"))["latest"]
 
-    engine.run("podman stop shoal; podman rm shoal")
+    assert "BIND_ADDRESS" in engine.run(commands(PAGE, "An upgrade")[0], within=DEPLOY, fails=True)
+    assert owner.has_all_events()
+    engine.run("echo BIND_ADDRESS=127.0.0.1 >>.env; podman stop shoal; podman rm shoal", within=DEPLOY)
     owner.follow("An upgrade")
     owner.append()
     assert owner.has_all_events()

@@ -277,9 +277,7 @@ async def test_three_manually_started_nodes_form_a_cluster_with_a_subscription(t
         await eventually(
             status, lambda text: not first_missing(healthy, text) and "warning: https://" not in text
         )
-        client = (
-            step("client").replace("http:", "https:").replace("=token", "=token, ca_file='shoal-ca/ca.pem'")
-        )
+        client = step("client").replace("https-ca.pem", "shoal-ca/ca.pem")
         assert_printed(
             TITLED["client"].expected_output,
             await output_of(sys.executable, "-c", client, cwd=tmp_path),

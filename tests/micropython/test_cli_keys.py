@@ -125,6 +125,7 @@ def test_a_device_gets_no_address_of_a_witness_and_none_that_is_less_safe():
     roles = {"https://a": "leader", "http://b": "follower", "https://c": "witness", "": "learner"}
     view = cluster_view(members=[{"url": url, "role": role} for url, role in roles.items()])
     assert cluster_urls(["https://127.0.0.1", "https://a/"], view) == ("https://a",)
+    assert cluster_urls(["http://127.0.0.1"], view) == ("http://a", "http://b"), "it has no certificate"
 
 
 def test_mistakes_leave_no_device():

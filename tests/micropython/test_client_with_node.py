@@ -131,6 +131,17 @@ def authority(directory):
 
 
 @pytest.mark.slow
+def test_a_device_without_a_certificate_finds_a_node_that_serves_https(tmp_path):
+    authority(tmp_path / "keys")
+    with started(tmp_path, tmp_path / "keys") as node:
+        node.provision(
+            tmp_path, "plain", urls=[], discovery={"interface": "127.0.0.1", "port": node.device_port}
+        )
+        assert send(tmp_path, 1) is None
+        assert node.data("plain") == [1]
+
+
+@pytest.mark.slow
 def test_tls_needs_the_right_authority_and_name(tmp_path, monkeypatch):
     right, wrong = authority(tmp_path / "right"), authority(tmp_path / "wrong")
     with started(tmp_path, tmp_path / "right") as node:

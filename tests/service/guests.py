@@ -1,9 +1,12 @@
 """Boots Debian under systemd-nspawn. `make service-test` provides the system, and namespaces for mounts and network."""
 
+import json
 import os
 import re
+import socket
 import subprocess
-from contextlib import suppress
+import threading
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil
@@ -13,6 +16,7 @@ from tests.support.processes.emulated_board import patiently
 
 BUILD = (ROOT / "build/service").resolve()
 HOST = "192.0.2.1"
+TUTORIAL = "start/raspberry-pi.md"
 
 
 def host(script):
@@ -23,8 +27,30 @@ def make_network():
     assert not any(each.isup for each in psutil.net_if_stats().values()), "run this with `make service-test`"
     host(
         "mount -t tmpfs tmpfs /run; ip link set lo up; ip link add lan type bridge mcast_snooping 0;"
-        f"ip address add {HOST}/24 dev lan; ip link set lan up"
+        f"ip address add {HOST}/24 dev lan; ip link set lan up; ip route add default dev lan"
     )
+
+
+@contextmanager
+def capturing(pattern):
+    """Collect what matches `pattern` in the frames between the machines."""
+    found, done = set(), threading.Event()
+
+    def listen():
+        while not done.is_set():
+            with suppress(TimeoutError):
+                frame, (interface, *_) = wire.recvfrom(1 << 17)
+                found.update(re.findall(pattern, frame) if interface != "lo" else ())
+
+    with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3)) as wire:  # 3 means every protocol
+        wire.setsockopt(socket.SOL_SOCKET, 33, 1 << 26)  # SO_RCVBUFFORCE, so that a burst loses no frame
+        wire.settimeout(0.2)
+        (thread := threading.Thread(target=listen)).start()
+        try:
+            yield found
+        finally:
+            done.set()
+            thread.join()
 
 
 def _own_cgroups():
@@ -44,6 +70,21 @@ def commands(page, heading):
     text = (ROOT / "docs" / page).read_text()
     section = re.search(rf"(?ms)^##+ {re.escape(heading)}(.*?)(?=^## |\Z)", text)[1]
     return re.findall(r"(?ms)^```text\n(.*?)^```", section)
+
+
+def plug_in_the_stick(pi):
+    """Follow the tutorial, and return the key. A container has no block devices, so a directory stands in."""
+    pi.run("sudo install -d -o shoal /srv/stick")
+    steps = re.sub(r"UUID=\S+ (\S+) auto [^\"]+", r"/srv/stick \1 none bind", commands(TUTORIAL, "5.")[0])
+    return pi.run(steps).split()[-1]
+
+
+def backed_up(shoal):
+    def last():
+        return json.loads(shoal("status --json || true"))["backup"]  # an alarm is firing
+
+    before = last()
+    patiently(lambda: last() != before)
 
 
 class Guest:
@@ -121,6 +162,19 @@ class Guest:
             output = process.communicate(typed)[0]
         assert (process.returncode != 0) == fails, f"{self.name}: {script}\n{output}"
         return output
+
+    def install_like(self, other):
+        """Take the last steps of the tutorial's installation. Copying the packages is quicker than pip."""
+        host(f"cp -a '{other.root}/opt/shoal' '{self.root}/opt'")
+        self.run("\n".join(commands(TUTORIAL, "1.")[-1].splitlines()[-2:]))
+
+    def move_to(self, address):
+        """Replace the address while the machine runs, as a DHCP client does."""
+        ip = f"ip -n {self.name}"
+        host(
+            f"{ip} address flush dev eth0; {ip} address add {address}/24 dev eth0; {ip} route add default via {HOST}"
+        )
+        self.address = address
 
     def restart_by(self, script):
         self.succeeds(script)  # The shutdown may end the script before it has returned.

@@ -3,38 +3,28 @@
 import json
 import re
 import threading
-from contextlib import ExitStack, closing
+from contextlib import closing
 from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
-from itertools import count
 
 import pytest
 
-from tests.service.guests import HOST, Guest, commands, host, make_network
+from tests.service.guests import HOST, TUTORIAL, backed_up, capturing, commands, host, plug_in_the_stick
 from tests.support.processes.emulated_board import patiently
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.waiting import containing, equal_to
 
-TUTORIAL, CLUSTER = "start/raspberry-pi.md", "operate/cluster.md"
+CLUSTER = "operate/cluster.md"
 SENSOR = """
     sudo mount -t tmpfs tmpfs /sys/bus; sudo mkdir -p /sys/bus/w1/devices/28-01; sudo chmod -R a+rX /sys/bus
     printf 'c8 01 4b 46 7f ff 08 10 3f : crc=3f YES\\nt=28500\\n' | sudo tee /sys/bus/w1/devices/28-01/w1_slave
 """
 
 
-@pytest.fixture(scope="module")
-def boot():
-    make_network()
-    numbers = count(1)
-    with ExitStack() as stack:
-
-        def booted(name):
-            guest = Guest(name, next(numbers))
-            stack.callback(guest.pull_the_plug)
-            guest.boot()
-            return guest
-
-        yield booted
+@pytest.fixture(scope="module", autouse=True)
+def overheard(numbers):
+    with capturing(rb"shoal_[0-9a-f]{16,}") as found:
+        yield found
 
 
 @pytest.fixture(scope="module")
@@ -84,21 +74,6 @@ def test_a_card_that_fails_twice_is_reported_once(pi, shoal, phone):
         pi.run("sudo -u shoal prlimit --fsize=0 --pid $(systemctl show --value --property=MainPID shoald)")
         patiently(lambda: sum("It works again now" in each for each in phone), equal_to(failures))
     assert sum("cannot write and stops" in each for each in phone) == 1
-
-
-def plug_in_the_stick(pi):
-    """Follow the tutorial, and return the key. A container has no block devices, so a directory stands in."""
-    pi.run("sudo install -d -o shoal /srv/stick")
-    steps = re.sub(r"UUID=\S+ (\S+) auto [^\"]+", r"/srv/stick \1 none bind", commands(TUTORIAL, "5.")[0])
-    return pi.run(steps).split()[-1]
-
-
-def backed_up(shoal):
-    def last():
-        return json.loads(shoal("status --json || true"))["backup"]  # an alarm is firing
-
-    before = last()
-    patiently(lambda: last() != before)
 
 
 def change_the_card(pi):
@@ -190,8 +165,7 @@ def admit(boot, pi, boards):
         """Invite a board, by default a newly installed one, and return what both commands have said."""
         if new is None:
             new = boards[name] = boot(name)
-            host(f"cp -a '{pi.root}/opt/shoal' '{new.root}/opt'")  # This is quicker than pip.
-            new.run("\n".join(commands(TUTORIAL, "1.")[-1].splitlines()[-2:]))
+            new.install_like(pi)
         invite, join = commands(CLUSTER, "From one node to three")[:2]
         inviting, said = inviter.start(command or invite.replace("board-2", name)), ""
         print("y", file=inviting.stdin, flush=True)
@@ -207,7 +181,7 @@ def admit(boot, pi, boards):
     return admitted
 
 
-def test_one_node_grows_to_three(pi, shoal, admit, boards):
+def test_one_node_grows_to_three(pi, token, shoal, admit, boards):
     pi.run(f"{SENSOR}\nsudo systemctl start ds18b20")
     pi.run("echo SHOAL_BACKUP_EVERY=5 | sudo tee -a /etc/shoal/shoald.env")  # so that they are soon missed
     assert "0 may fail" in admit(pi, "board-2")
@@ -218,6 +192,17 @@ def test_one_node_grows_to_three(pi, shoal, admit, boards):
         lambda: all(name in shoal("streams") for name in boards),
         details=lambda: "the new agents record nothing",
     )
+    for board in boards.values():
+        assert board.run("cat /etc/shoal/https-ca.pem") == pi.run("cat /etc/shoal/https-ca.pem")
+        members = json.loads(shoal("cluster status --json", board))
+        assert [each for each in members["findings"] if each["kind"] in {"unreachable", "plain-http"}] == []
+        assert {each["url"].partition(":")[0] for each in members["cluster"]["members"]} == {"https"}
+        # A program on a board needs no certificate either, whichever member leads.
+        program = (
+            "import shoal.sync as s, shoal; c = s.connect(); "
+            + "c.streams.append('own', shoal.ANY_VERSION, [shoal.NewEvent('t', 1)]); " * 20
+        )
+        board.run(f'SHOAL_TOKEN={token} /opt/shoal/bin/python -c "{program} c.close()"')
 
 
 def token_of_agent(board):
@@ -280,3 +265,10 @@ def test_the_first_board_returns_and_dies_and_is_replaced(pi, token, shoal, admi
     second.pull_the_plug()
     shoal("append diary on_the_replacement '{}'", boards["board-4"])
     assert len(re.findall(r"\w+_the_\w+", shoal("read diary", boards["board-4"]))) == 3
+
+
+def test_no_token_has_crossed_the_network_until_one_is_sent_plainly(token, boards, overheard):
+    assert overheard == set()
+    board = boards["board-4"]
+    board.run(f"SHOAL_TOKEN={token} shoal streams --url http://{boards['board-3'].address}:4589", fails=True)
+    patiently(lambda: overheard, equal_to({token.encode()}))

@@ -6,6 +6,7 @@ import asyncio
 import socket
 import ssl
 from contextlib import ExitStack, asynccontextmanager
+from functools import partial
 
 import aiohttp
 import pytest
@@ -14,12 +15,11 @@ import shoal
 from shoal.client.problems import error_of
 from shoal.errors import Unreachable
 from shoal.http import https_listener
-from shoal.http.service import routes_with
 from shoal.security.tokens import token_id
-from shoal.server.features import FEATURES
 from tests.support.fakes.device_sender import Sender
 from tests.support.fixtures.http_node import HttpNode, running_node
 from tests.support.fixtures.tokens import add, bearer, revoke
+from tests.support.routes import ROUTES
 from tests.support.waiting import equal_to, eventually
 
 POINT = b"weather celsius=21.5 1797094800000000000"
@@ -88,8 +88,8 @@ async def test_a_token_works_by_https_and_on_the_board_but_not_plainly_from_the_
 async def test_every_route_but_the_signed_ones_is_refused(running):
     async with running(plain_line_protocol=True) as board:
         served = []
-        for route in routes_with(FEATURES):
-            path = route.path.replace("{", "").replace("}", "")
+        for route in ROUTES:
+            path = ("/v1" * route.of_store + route.path).replace("{", "").replace("}", "")
             reply = await board.plain.call(route.method, path, headers=bearer(board.admin))
             if b"plain-http" not in reply.body and (route.method, reply.status) != ("HEAD", 403):
                 served.append(path)
@@ -168,8 +168,8 @@ async def test_silent_connections_keep_nobody_out_and_end_with_the_node(running,
     monkeypatch.setattr(https_listener, "OPENING_MAX", 4)
     with ExitStack() as stack:
         async with running(header_timeout_ms=3_600_000) as board:
-            connect = lambda: stack.enter_context(socket.create_connection(board.plain.address))
-            silent = [await asyncio.to_thread(connect) for _ in range(5)]
+            connect = partial(asyncio.to_thread, socket.create_connection, board.plain.address)
+            silent = [stack.enter_context(await connect()) for _ in range(5)]
             assert await closed(silent[0])
             await asyncio.to_thread(silent[-1].sendall, b"\x16\x03")
             ca_file = tmp_path / "https-ca.pem"
