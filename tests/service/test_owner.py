@@ -19,6 +19,14 @@ SENSOR = """
     sudo mount -t tmpfs tmpfs /sys/bus; sudo mkdir -p /sys/bus/w1/devices/28-01; sudo chmod -R a+rX /sys/bus
     printf 'c8 01 4b 46 7f ff 08 10 3f : crc=3f YES\\nt=28500\\n' | sudo tee /sys/bus/w1/devices/28-01/w1_slave
 """
+PROGRAM = """
+import os, shoal.sync
+with shoal.sync.connect("http://127.0.0.1:4589", token=os.environ["SHOAL_TOKEN"]) as store:
+    with store.subscriptions.subscribe("stream", "own", "own") as subscription:
+        for number in range(50):
+            store.streams.append("own", shoal.ANY_VERSION, [shoal.NewEvent("t", number)])
+            subscription.ack(next(subscription))
+"""
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -198,11 +206,7 @@ def test_one_node_grows_to_three(pi, token, shoal, admit, boards):
         assert [each for each in members["findings"] if each["kind"] in {"unreachable", "plain-http"}] == []
         assert {each["url"].partition(":")[0] for each in members["cluster"]["members"]} == {"https"}
         # A program on a board needs no certificate either, whichever member leads.
-        program = (
-            "import shoal.sync as s, shoal; c = s.connect(); "
-            + "c.streams.append('own', shoal.ANY_VERSION, [shoal.NewEvent('t', 1)]); " * 20
-        )
-        board.run(f'SHOAL_TOKEN={token} /opt/shoal/bin/python -c "{program} c.close()"')
+        board.run(f"SHOAL_TOKEN={token} /opt/shoal/bin/python -", PROGRAM)
 
 
 def token_of_agent(board):

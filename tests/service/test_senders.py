@@ -80,9 +80,8 @@ def test_the_warning_is_the_only_step_between_the_address_and_a_chart(site):
         page.click("#proceed-link")
         fill(page, {"Token": site.token})
         press(page, "Sign in")
-        expect(page.get_by_role("img", name=re.compile("highest|States")).first).to_be_visible(
-            timeout=120_000
-        )
+        page.get_by_role("heading", name="Memory used").scroll_into_view_if_needed()
+        expect(page.get_by_role("img", name=re.compile("Memory used.*highest"))).to_be_visible(timeout=60_000)
         assert page.url.startswith("https://")
         page.screenshot(path=BUILD / "first-chart.png")
 

@@ -10,12 +10,16 @@ from functools import partial
 
 import aiohttp
 import pytest
+from aiohttp.test_utils import make_mocked_request
 
 import shoal
 from shoal.client.problems import error_of
 from shoal.errors import Unreachable
 from shoal.http import https_listener
-from shoal.security.tokens import token_id
+from shoal.http.protocol.auth import Authenticator
+from shoal.http.protocol.plain_requests import PlainRequests
+from shoal.security.tokens import TokenFile, token_id
+from shoal.testing.clock import FakeClock
 from tests.support.fakes.device_sender import Sender
 from tests.support.fixtures.http_node import HttpNode, running_node
 from tests.support.fixtures.tokens import add, bearer, revoke
@@ -82,6 +86,27 @@ async def test_a_token_works_by_https_and_on_the_board_but_not_plainly_from_the_
         assert await board.exposed_tokens() == [token_id(token)]
         await revoke(tmp_path, token)
         await eventually(board.exposed_tokens, equal_to([]))
+
+
+async def test_one_refusal_is_a_notice_and_a_sender_that_keeps_trying_is_a_warning(tmp_path):
+    clock = FakeClock()
+    token = await add(tmp_path, "append")
+    plain = PlainRequests(Authenticator(TokenFile(tmp_path)), clock.epoch_ms)
+    request = make_mocked_request("POST", "/write")
+    levels = []
+    for minutes, sent in (
+        (0, "wrong"),
+        (0, token),
+        (4, token),
+        (2, token),
+        (59, None),
+        (2, None),
+        (1440, token),
+    ):
+        clock.advance(minutes * 60_000)
+        await plain.refusal(request, sent and f"Bearer {sent}")
+        levels.append(" ".join(each.level for each in plain.findings()))
+    assert levels == ["", "info", "info", "warning", "warning", "", "warning"]
 
 
 @pytest.mark.slow

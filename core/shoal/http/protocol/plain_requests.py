@@ -18,6 +18,8 @@ from shoal.http.protocol.routing import request_target
 _HOST: Final = re.compile(r"(\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9_.-]{1,253})(:[0-9]{1,5})?")
 _TARGET: Final = re.compile(r"/[!-~]*")
 _REPORT_MS: Final = 3_600_000
+_PERSISTENT_MS: Final = 300_000
+"""A person who has mistyped a URL sees the refusal. A sender that still tries after this long probably tells nobody."""
 
 _log = logging.getLogger("shoal.http")
 
@@ -25,7 +27,8 @@ _log = logging.getLogger("shoal.http")
 class _Exposure(NamedTuple):
     access: Access
     sender: str
-    at_ms: int
+    first_ms: int
+    last_ms: int
 
 
 def redirect(request: web.BaseRequest) -> web.Response | None:
@@ -46,13 +49,13 @@ def _https_url(request: web.BaseRequest) -> str | None:
 
 
 class PlainRequests:
-    """Refuses plain requests, and reports the valid tokens that they have exposed. A sender may tell nobody."""
+    """Refuses plain requests, and reports the valid tokens that they have exposed."""
 
     def __init__(self, authenticator: Authenticator, now_ms: Callable[[], int]) -> None:
         self._authenticator = authenticator
         self._now_ms = now_ms
         self._exposures: dict[str, _Exposure] = {}
-        """The latest refusal of each valid token, by the token's id."""
+        """The refusals of each valid token, by the token's id."""
 
     async def refusal(
         self, request: web.BaseRequest, authorization: str | None, otherwise: str = ""
@@ -60,10 +63,7 @@ class PlainRequests:
         """Return the error for a plain request. `otherwise` continues its remedy."""
         with suppress(ShoalError):  # a token that is not valid has no secret to lose
             access = await self._authenticator.authorize("read", authorization)
-            is_new = access.token_id not in self._current()
-            self._exposures[access.token_id] = _Exposure(access, request.remote or "", self._now_ms())
-            if is_new:
-                _log.warning("%s", _finding(self._exposures[access.token_id]))
+            self._note(access, (request.remote or "").removeprefix("::ffff:"))
         return Forbidden(
             f"this node refuses plain HTTP from the network, where others can read tokens: use "
             f"{_https_url(request) or 'https://'}, and trust the node's certificate authority "
@@ -71,17 +71,25 @@ class PlainRequests:
             reason="plain-http",
         )
 
+    def _note(self, access: Access, sender: str) -> None:
+        now_ms = self._now_ms()
+        former = self._valid().get(access.token_id)
+        exposure = _Exposure(access, sender, former.first_ms if former else now_ms, now_ms)
+        self._exposures[access.token_id] = exposure
+        if former is None or not self._is_recent(former):
+            _log.warning("%s", _finding(exposure))
+
     def findings(self) -> list[Finding]:
         """Describe the tokens that were refused within the last hour, and are still valid."""
-        return [*map(_finding, self._current().values())]
+        return [_finding(each) for each in self._valid().values() if self._is_recent(each)]
 
-    def _current(self) -> dict[str, _Exposure]:
-        self._exposures = {
-            token_id: each
-            for token_id, each in self._exposures.items()
-            if abs(self._now_ms() - each.at_ms) < _REPORT_MS
-            and self._authenticator.why_invalid(each.access) is None
-        }
+    def _is_recent(self, exposure: _Exposure) -> bool:
+        return abs(self._now_ms() - exposure.last_ms) < _REPORT_MS
+
+    def _valid(self) -> dict[str, _Exposure]:
+        """Forget the revoked tokens, and return the others."""
+        why_invalid = self._authenticator.why_invalid
+        self._exposures = {key: each for key, each in self._exposures.items() if not why_invalid(each.access)}
         return self._exposures
 
 
@@ -89,7 +97,7 @@ def _finding(exposure: _Exposure) -> Finding:
     token_id = exposure.access.token_id
     return Finding(
         "plain-token",
-        "warning",
+        "warning" if exposure.last_ms - exposure.first_ms >= _PERSISTENT_MS else "info",
         f"{exposure.sender} has sent the token {token_id} without encryption, and was refused",
         f"Give that sender an https:// URL and a new token, and run `shoal tokens revoke {token_id}`",
         token_id,
