@@ -87,11 +87,14 @@ def test_the_warning_is_the_only_step_between_the_address_and_a_chart(site):
 
 
 def test_senders_are_set_up_as_in_the_manual(site):
-    site.sender = on_board(site, "tokens create --role append --name silo").split()[0]
+    site.sender = re.search(TOKEN, on_board(site, "tokens create --role append --url http://127.0.0.1:4589"))[
+        0
+    ]
     assert write_point(site.pi.address, site.sender) == 403
     assert "without encryption" in on_board(site, "status || true")
     site.pi.run(commands("guide/connectors.md", "From Telegraf")[1])
-    on_board(site, "mp provision pump")
+    assert "--device-url http://ADDRESS:4589" in on_board(site, "mp provision pump")
+    on_board(site, f"mp provision pump --device-url http://{site.pi.address}:4589")
     from_computer(site, "mp", "provision", "gate")
     for name, place, scheme in (("pump", site.pi.root / "pi", "http"), ("gate", site.home, "https")):
         shutil.copytree(place / "shoal-mp/devices" / name, site.home / name)
@@ -125,9 +128,9 @@ def test_the_clients_of_the_last_release_keep_working_until_its_owner_turns_http
     pi = boot("upgraded")
     host(f"mkdir '{pi.root}/pi/former'; git -C '{ROOT}' archive {PREVIOUS} | tar -x -C '{pi.root}/pi/former'")
     # The guest has no network, and its folder of packages has only the versions that are pinned today.
-    token = re.search(TOKEN, pi.run(f"cp constraints.txt former; cd former; {commands(TUTORIAL, '1.')[-1]}"))[
-        0
-    ]
+    token = re.search(
+        TOKEN, pi.run(f"sudo cp constraints.txt former; cd former; {commands(TUTORIAL, '1.')[-1]}")
+    )[0]
     assert write_point(pi.address, token) == 204
     settings = pi.run("sudo cat /etc/shoal/shoald.env")
     upgrade = commands("operate/upgrading.md", "Upgrade")[0]

@@ -23,7 +23,8 @@ from shoal_host.terminal.exits import USAGE, Failure
 
 LOOPBACK_ADVICE: Final = """\
 The device has a loopback address for the node. That works only if MicroPython runs on this machine.
-For a real device, stop the node and let it listen on the network:
+For a real device and a service, provision again with --device-url http://ADDRESS:4589, and deploy.
+For another node, stop it and let it listen on the network:
   shoal tokens create --role admin --data-dir ./shoal-data > admin.token
   shoald --data-dir ./shoal-data --listen 0.0.0.0:4589
 Then provision again with --url http://ADDRESS:4589 --token-file admin.token, and deploy."""
@@ -45,15 +46,17 @@ def has_loopback(urls: Sequence[str]) -> bool:
     return any(is_loopback(urlsplit(url).hostname or "") for url in urls)
 
 
-def scheme_warnings(settings: Settings, view: Cluster) -> list[str]:
-    """Warn if a device has addresses for HTTPS, which no member serves. Every node accepts a device's plain HTTP."""
+def scheme_warnings(settings: Settings, node_urls: Sequence[str], ca_file: Path | None) -> list[str]:
+    """Warn if a device has addresses for HTTPS, which the node does not serve. The reverse works."""
     other = [url for url in settings.urls if url.startswith("https:")]
     option = " --device-url URL" if settings.host.chosen_urls else ""
     warning = (
         f"{settings.name} sends to {' '.join(other)}, but the node uses HTTP: unless a proxy "
         f"is between them, run `shoal mp provision {settings.name}{option}`, and deploy by cable"
     )
-    return [warning] if other and not any(each.url.startswith("https:") for each in view.members) else []
+    # On its own board, a service with HTTPS is reached by plain HTTP, and commands then find its `ca_file`.
+    has_https = all_tls(node_urls) or (has_loopback(node_urls) and ca_file is not None)
+    return [warning] if other and not has_https else []
 
 
 def cluster_urls(given: Sequence[str], view: Cluster) -> tuple[str, ...]:

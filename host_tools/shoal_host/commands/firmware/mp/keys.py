@@ -167,12 +167,11 @@ def _register_all(target: Target, mp_dir: Path, *, as_json: bool) -> None:
         raise Failure(f"{mp_dir} has no devices: pass the --mp-dir that you used for provisioning", NOT_FOUND)
     warnings = []
     with steps(quiet=True) as step:
-        view = views(with_cluster(target, ClusterClient.query_members))[0]
         for name in errors:
             step(f"registering {name}")
             try:
                 register(target, mp_dir, settings := load_settings(mp_dir, name))
-                warnings += scheme_warnings(settings, view)
+                warnings += scheme_warnings(settings, target.urls, target.ca_file)
             except (Failure, InvalidRequest) as error:  # one bad file must not block the other devices
                 errors[name] = str(error)
     if as_json:
