@@ -80,3 +80,5 @@ class Changes(msgspec.Struct, frozen=True):
     end: Cursor = Cursor()
     # This is true if the round has reached its size limit, and further committed entries follow `end`.
     has_more: bool = False
+    # This is true if the node asks for a token.
+    needs_token: bool = False

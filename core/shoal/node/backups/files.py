@@ -21,10 +21,12 @@ from tempfile import SpooledTemporaryFile
 from typing import TYPE_CHECKING, Final
 
 import shoal
+from shoal.base.address import is_loopback, split_address
 from shoal.base.futures import uninterrupted
-from shoal.errors import DatabaseCorrupt, InvalidRequest, TooBusy, Unavailable
+from shoal.errors import ConfigError, DatabaseCorrupt, InvalidRequest, TooBusy, Unavailable
 from shoal.node.backups.ports import BackedUpNode
 from shoal.raft.history import history_id
+from shoal.security.tokens import TokenFile
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.tables.database import ended_by, origins_in
 from shoal.storage.transfer.backup_file import BackupHead, BackupWriter, Foot, Since, decode_since
@@ -52,6 +54,19 @@ def origins_of(node: BackedUpNode) -> dict[str, int]:
 def histories_of(node: BackedUpNode) -> Callable[[int], str]:
     """Return a function that gives the present history id of the store that an entry created, or for 0 of the log."""
     return partial(history_id, node.consensus.configuration, node.engine.identity.cluster_id)
+
+
+def asks_for_token(node: BackedUpNode) -> bool:
+    """Return whether the node's server refuses requests without a token. Blocks."""
+    config = node.config
+    # A member's file of tokens may lag behind its log.
+    has_shared_tokens = config.mode != "single" and node.engine.shared_tokens.index > 0
+    if has_shared_tokens or not is_loopback(split_address(config.listen)[0]):
+        return True
+    try:
+        return TokenFile(config.data_dir).requires_token()
+    except ConfigError:  # The server then refuses all requests.
+        return True
 
 
 class Backups:
@@ -134,7 +149,8 @@ class Backups:
         async for part in _next_parts(worker, rest):
             yield part
         histories = {each.created_index: history_of(each.created_index) for each in exporter.cursor}
-        yield writer.foot(Foot(exporter.index, exporter.cursor, exporter.members, histories))
+        needs_token = await run_job(worker, partial(asks_for_token, node))
+        yield writer.foot(Foot(exporter.index, exporter.cursor, exporter.members, histories, needs_token))
 
     async def _paced(self, parts: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
         """Yield the parts. While appends are in progress, throttle the backup to a duty cycle of 50%."""

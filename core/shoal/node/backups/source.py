@@ -28,7 +28,7 @@ from msgspec.structs import replace
 
 from shoal.errors import Unavailable
 from shoal.model.backup_rounds import UNKNOWN_FOLDER, Changes, Cursor, FolderFacts, ForkNotice
-from shoal.node.backups.files import Backups, histories_of, origins_of
+from shoal.node.backups.files import Backups, asks_for_token, histories_of, origins_of
 from shoal.node.backups.forked import ForkedBackups
 from shoal.node.backups.ports import BackedUpNode
 from shoal.raft.entry_ids import TERM_IDS
@@ -162,10 +162,14 @@ class NodeSource:
         # On JetStream the journal is written late, so it must first catch up with the applied entries.
         self._node.engine.write_ahead()
         stores = dict(self._node.engine.created).values()  # The writer thread may change the original.
+        needs_token = asks_for_token(self._node)
         try:
-            return changes_after(cursor, self._journal, self._tail, applied, history_of, stores)
+            changes = changes_after(
+                cursor, self._journal, self._tail, applied, history_of, stores, needs_token=needs_token
+            )
         except FileNotFoundError:
             return Changes("gone")
         except (SegmentError, OSError) as error:
             _log.warning("the journal cannot be read, so this backup is taken from the databases: %s", error)
             return Changes("gone")
+        return replace(changes, needs_token=needs_token)

@@ -5,6 +5,7 @@
     ...
     "SHISTORY", index, history    8 bytes, u64, 16 hexadecimal digits: the history id of the store of that entry
     ...
+    "SPROTECT", flag              8 bytes, u8: whether the node asked for a token
     "SMEMBERS", number            8 bytes, u32: how many members the cluster had after the last entry
     digest                        32 bytes: SHA-256 of everything before
 
@@ -39,6 +40,8 @@ _MEMBERS: Final = struct.Struct("<8sI")
 # Releases up to 0.9 skip these in the same way.
 _HISTORY_MAGIC: Final = b"SHISTORY"
 _HISTORY: Final = struct.Struct("<8sQ16s")
+# Releases up to 0.10 skip this in the same way.
+_PROTECTION_MAGIC: Final = b"SPROTECT"
 
 Entry = tuple[Kind, int, int, bytes]
 
@@ -51,7 +54,12 @@ class Round(NamedTuple):
 
 
 def encode_round(
-    history: str, entries: Iterable[Entry], members: int = 0, histories: Mapping[int, str] | None = None
+    history: str,
+    entries: Iterable[Entry],
+    members: int = 0,
+    histories: Mapping[int, str] | None = None,
+    *,
+    needs_token: bool = False,
 ) -> bytes:
     """Return the file that holds `entries`. `histories` is what `histories_in` returns."""
     blocks: list[list[Entry]] = []
@@ -70,6 +78,7 @@ def encode_round(
     parts += (
         _HISTORY.pack(_HISTORY_MAGIC, index, each.encode()) for index, each in (histories or {}).items()
     )
+    parts.append(_PROTECTION_MAGIC + bytes([needs_token]))
     content = b"".join((*parts, _MEMBERS.pack(_MEMBERS_MAGIC, members)))
     return content + sha256(content).digest()
 
@@ -91,6 +100,17 @@ def members_in(content: bytes) -> int:
 
 def histories_in(content: bytes) -> dict[int, str]:
     """Return the history ids that an intact round states, by the index of the entry that created the store."""
+    return _after_blocks(content)[0]
+
+
+def needs_token_in(content: bytes) -> bool | None:
+    """Return whether the node of an intact round asked for a token, or None for a round of an earlier release."""
+    rest = _after_blocks(content)[1]
+    return not rest.startswith(_PROTECTION_MAGIC + b"\0") if rest.startswith(_PROTECTION_MAGIC) else None
+
+
+def _after_blocks(content: bytes) -> tuple[dict[int, str], bytes]:
+    """Return the history ids that follow the blocks, and the bytes after those."""
     at = _HEAD_BYTES
     while content.startswith(_BLOCK_MAGIC, at):
         at += _BLOCK.size + _BLOCK.unpack_from(content, at)[1]
@@ -99,7 +119,7 @@ def histories_in(content: bytes) -> dict[int, str]:
         _, index, history = _HISTORY.unpack_from(content, at)
         histories[index] = history.decode("ascii", "replace")
         at += _HISTORY.size
-    return histories
+    return histories, content[at:]
 
 
 def readable_records(content: bytes) -> Iterator[Record]:

@@ -74,12 +74,14 @@ class Foot(msgspec.Struct, frozen=True, array_like=True):
     `index` is the last log entry that the backup includes. `stores` says where the next incremental backup starts in
     each store. `members` is the size of the Raft group at `index`, or 0 from an earlier release and from JetStream.
     `histories` maps the log entry that created a store to that store's history id. Release 0.9 does not write it.
+    `needs_token` says whether the node asked for a token. It is None in the backups of releases up to 0.10.
     """
 
     index: int
     stores: tuple[StoreAt, ...]
     members: int = 0
     histories: dict[int, str] = {}
+    needs_token: bool | None = None
 
 
 class Since(msgspec.Struct, frozen=True, array_like=True):
@@ -277,6 +279,11 @@ def read_start(path: Path) -> tuple[BackupHead, bytes]:
 
 def members_in_foot(end: bytes) -> int:
     """Return the number of members that the last bytes of a backup state, or 0. The digest is not checked."""
+    return foot.members if (foot := foot_in(end)) else 0
+
+
+def foot_in(end: bytes) -> Foot | None:
+    """Return the footer in the last bytes of a backup, or None if they have none. The digest is not checked."""
     content = end[:-DIGEST_BYTES]
     at = len(content)
     # The footer follows a length of 0 and its own length. Zeros can also occur within it, so each run of four is tried,
@@ -285,8 +292,8 @@ def members_in_foot(end: bytes) -> int:
         foot = content[at + 2 * _LENGTH.size :]
         if content[at + _LENGTH.size :] == _framed(foot):
             with suppress(ValueError):
-                return msgspec.msgpack.decode(foot, type=Foot).members
-    return 0
+                return msgspec.msgpack.decode(foot, type=Foot)
+    return None
 
 
 def require_chain(files: Sequence[BackupFile]) -> None:
