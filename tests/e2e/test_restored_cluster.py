@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import shutil
 
 import pytest
@@ -41,8 +42,9 @@ async def test_tables_continue_on_the_members_that_join_a_restored_cluster(board
         await boards.kill(name)
         await asyncio.to_thread(shutil.rmtree, boards.root / name)
 
-    await boards.run("restore disk --data-dir one --node-id one")
-    boards.token = await boards.run("tokens create --role admin --data-dir one")
+    boards.token = json.loads(await boards.run("restore disk --data-dir one --node-id one --json"))[
+        "admin_token"
+    ]
     await boards.start("one")
     await grow(boards)
     async with connect(boards, "three") as store:

@@ -142,7 +142,8 @@ class LeftOutToken(ShownToken, frozen=True):
 class Restored(msgspec.Struct, frozen=True):
     """The node whose data a restore has replaced, and the directory that has its former data.
 
-    `tokens` were added. `set_again` names the secrets that are missing.
+    `tokens` were added. `set_again` names the secrets that are missing. `admin_token` is the text of a new token, if
+    the node of the backup asked for one, and this node had none.
     """
 
     node_id: str
@@ -151,6 +152,7 @@ class Restored(msgspec.Struct, frozen=True):
     tokens: list[ShownToken] = []
     set_again: list[str] = []
     left_out: list[LeftOutToken] = []
+    admin_token: str | None = None
 
 
 class SalvageStatus(msgspec.Struct, frozen=True):

@@ -23,16 +23,19 @@ from shoal.jetstream.durability import ServerChecks
 from shoal.jetstream.objects import Objects, publish
 from shoal.jetstream.records import Record, RecordKind, encode, headers
 from shoal.jetstream.streams import ensure_streams, get_message, stream_state
+from shoal.model.machine.shared_tokens import SharedTokens, encode_shared
 from shoal.node.backups.restore import explaining, import_backups, require_restorable
 from shoal.raft.entries import encode_configuration
 from shoal.raft.history import with_new_history
 from shoal.raft.retired import MARK_BYTES
+from shoal.security.tokens import Token
 from shoal.storage.backups.round_file import decode_round
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.generation import FIRST_GENERATION, DataLayout
 from shoal.storage.disk.workers import run_job
 from shoal.storage.engine.engine import CATALOG
 from shoal.storage.recovery import new_identity
+from shoal.storage.tables.schema import TOKENS
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.storage.transfer.chunk_format import TransferState
 from shoal.storage.transfer.file_copy import file_names, remove_identity
@@ -45,8 +48,10 @@ async def restore_log(
     dependencies: Dependencies,
     progress: Callable[[int], None],
     rounds: Sequence[Path] = (),
+    *,
+    admin: Token | None = None,
 ) -> None:
-    """Restore backups into the empty JetStream log that `config` names.
+    """Restore backups into the empty JetStream log that `config` names. `admin` becomes its only token.
 
     `progress` is called, on any thread, with the size of each piece that is read or uploaded. Raises ConfigError if the
     log is not empty, and InvalidRequest if the files are not a full backup followed by its increments. Also raises
@@ -57,12 +62,12 @@ async def restore_log(
         index = (
             decode_round(await asyncio.to_thread(rounds[-1].read_bytes), str(rounds[-1])).records[-1].index
         )
-    connection = await connect(config, "restore", guests=False)
+    connection = await connect(config, "restore")
     try:
         await ensure_streams(connection)
         await ServerChecks(connection).start()
         await _require_empty(connection, index)
-        copy = await _store(backups, rounds, connection, dependencies, progress)
+        copy = await _store(backups, rounds, admin, connection, dependencies, progress)
         await _begin_log(connection, copy, dependencies.entropy)
     finally:
         await connection.close()
@@ -90,6 +95,7 @@ async def _require_empty(connection: Connection, index: int) -> None:
 async def _store(
     backups: Sequence[BackupFile],
     rounds: Sequence[Path],
+    admin: Token | None,
     connection: Connection,
     dependencies: Dependencies,
     progress: Callable[[int], None],
@@ -112,7 +118,8 @@ async def _store(
             places = DataLayout(Path(temporary.name))
             objects = Objects(connection, worker)
             state = await run_job(
-                worker, partial(_build, backups, rounds, places, connection.config, dependencies, advance)
+                worker,
+                partial(_build, backups, rounds, admin, places, connection.config, dependencies, advance),
             )
             await _require_empty(connection, state.index)
             # Delete any objects that an interrupted restore left in NATS.
@@ -128,6 +135,7 @@ async def _store(
 def _build(
     backups: Sequence[BackupFile],
     rounds: Sequence[Path],
+    admin: Token | None,
     places: DataLayout,
     config: Config,
     dependencies: Dependencies,
@@ -142,6 +150,9 @@ def _build(
         )
     configuration = with_new_history(state.configuration, dependencies.entropy(MARK_BYTES))
     meta = {"configuration": encode_configuration(configuration), "configuration_index": state.index}
+    # The token is part of the copy, so no node can get the events without it.
+    if admin is not None:
+        meta[TOKENS] = encode_shared(SharedTokens(state.index, (admin,)))
     # The import needed a node's identity, but the copy is for all nodes, and so must name none.
     for name in file_names(state):
         remove_identity(places.directory(FIRST_GENERATION) / name, meta if name == CATALOG else None)

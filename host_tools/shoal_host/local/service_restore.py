@@ -28,13 +28,17 @@ from typing import Final
 from msgspec.structs import replace
 
 from shoal.base.installation import SERVICE_CA_FILE
+from shoal.errors import ConfigError
 from shoal.firmware.device import Restored
 from shoal.node.backups.replacement import Replacement, copy_kept_files, exchange
+from shoal.node.backups.restore import new_admin_token
 from shoal.node.backups.sealed import Sealed
 from shoal.salvage.backups.left_out import former_node
 from shoal.salvage.run import replaceable_node
 from shoal.security.backup_key import read_key, save_key
 from shoal.security.own_authority import read_authority
+from shoal.security.tokens import Shared, TokenFile
+from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.generation import CURRENT, FIRST_GENERATION, RESTORING
 from shoal.storage.recovery import Lock
 from shoal.system.durable import locked, move_durably, sync_directory, write_durably
@@ -96,12 +100,15 @@ class ServiceRestore:
                         publish_authority(self._config, self.data_dir, self._system.path(SERVICE_CA_FILE))
                     if sealed:
                         save_key(self._new_key, sealed.key)
+                    lacks_token = replacement.needs_token and self._close_if_without_tokens()
                     self._exchange()
                     set_again = [
                         *(restored.set_again or ()),
                         *(() if self._config.backup_dir else [_BACKUPS]),
                     ]
-                    return replace(restored, former_data=str(self._finish()), set_again=set_again)
+                    restored = replace(restored, former_data=str(self._finish()), set_again=set_again)
+                    # The token comes last, so that an interrupted restore leaves none that was never shown.
+                    return replace(restored, admin_token=self._add_admin()) if lacks_token else restored
             finally:
                 self._discard_new()
 
@@ -114,6 +121,21 @@ class ServiceRestore:
                 note(
                     f"the backup's node accepted line protocol over plain HTTP, so {SETTINGS} now allows that too"
                 )
+    def _close_if_without_tokens(self) -> bool:
+        """Return whether the node has no tokens. If so, give it an empty file of tokens, which admits nobody."""
+        file = TokenFile(self.data_dir)
+        try:
+            if file.tokens():
+                return False
+        except ConfigError:  # A damaged file admits nobody either, and the node says how to repair it.
+            return False
+        file.share(lambda held, record: Shared(held or [], record))
+        return True
+
+    def _add_admin(self) -> str:
+        text, token = new_admin_token(Dependencies())
+        TokenFile(self.data_dir).keep(token)
+        return text
 
     @contextmanager
     def _stopped(self) -> Iterator[None]:

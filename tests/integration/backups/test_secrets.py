@@ -263,17 +263,19 @@ async def test_only_a_replacement_collects_what_waits_at_the_broker(services, br
         )
         await connected(node)
     await asyncio.to_thread(broker.publish_all, [("attic", str(n)) for n in range(30)])
-    assert not (
-        await asyncio.to_thread(run, "restore", str(first.stick), "--data-dir", str(tmp_path / "copy"))
-    ).exit_code
+    done = await asyncio.to_thread(
+        run, "restore", str(first.stick), f"--data-dir={tmp_path / 'copy'}", "--json"
+    )
+    admins = {tmp_path / "copy": json.loads(done.stdout)["admin_token"], of_copy.data: of_copy.admin}
     async with running_node(tmp_path / "copy") as node:
+        node.session.headers.update(bearer(admins[tmp_path / "copy"]))
         await asyncio.to_thread(
             (tmp_path / "copy.shoal").write_bytes, (await node.call("GET", "/v1/backup")).body
         )
     await of_copy.restore(source=tmp_path / "copy.shoal")
-    for data in (tmp_path / "copy", of_copy.data):
+    for data, admin in admins.items():
         async with running_node(data) as node:
-            node.session.headers.update(bearer(of_copy.admin) if data == of_copy.data else {})
+            node.session.headers.update(bearer(admin))
             await node.call("PUT", "/v1/inputs/home", {"url": broker.url, "topics": ["attic"]})
             assert "a new client id" in str(await connected(node))
     await new.restore("--key-file", first.key)

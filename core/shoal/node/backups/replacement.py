@@ -39,6 +39,7 @@ from shoal.node.backups.token_histories import note_histories
 from shoal.security.own_authority import adopt_authority
 from shoal.security.token_rules import shown, without_those_of_boards
 from shoal.security.tokens import Token, TokenFile
+from shoal.storage.backups.protection import needs_token
 from shoal.storage.backups.selection import open_files
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.generation import layout_of
@@ -103,6 +104,8 @@ class Replacement:
             target = msgspec.structs.replace(target, node_id=former.node_id, cluster_id=former.cluster_id)
         make_directory_like(to, config.data_dir)
         backups, rounds = open_files(files, progress)
+        self.needs_token = needs_token(backups, rounds)
+        """Whether the node of the backup asked for a token."""
         self._layout = layout_of(target)
         self._without_authority = [_NO_AUTHORITY] if config.http.tls == "auto" else []
         # A history's *origins* are the histories from whose backups it was restored. Together they are its *lineage*.

@@ -26,6 +26,7 @@ from shoal.observe.incidents import BackupsDamaged
 from shoal.raft.log import HardState, Kind
 from shoal.raft.retired import MARK_BYTES
 from shoal.raft.state import Own
+from shoal.security.tokens import Token, TokenFile, make_token
 from shoal.storage.backups.round_file import decode_round, histories_in
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import Files
@@ -66,12 +67,14 @@ def restore(
     rounds: Sequence[Path] = (),
     *,
     is_replacement: bool = False,
+    admin: Token | None = None,
 ) -> Identity:
     """Restore `backups` and `rounds` into the empty `config.data_dir`. Return the new one-node cluster's identity.
 
-    `progress` is called with the size of each chunk read. Raises InvalidRequest unless the files are a full backup
-    followed by consecutive incremental ones. Raises ConfigError if the directory is not empty. Also raises
-    DataDirLocked, DiskFull and StorageError.
+    `progress` is called with the size of each chunk read. `admin` becomes the only token of the new node.
+
+    Raises InvalidRequest unless the files are a full backup followed by consecutive incremental ones. Raises
+    ConfigError if the directory is not empty. Also raises DataDirLocked, DiskFull and StorageError.
     """
     require_restorable(backups)
     layout = layout_of(config)
@@ -98,8 +101,16 @@ def restore(
                 f"the backup cannot be restored by this release: {reason}. {remedy}"
             ) from error
         make_journal(config, dependencies, identity, state, new_history=True)
+        # The token comes before the last step, so that no interruption leaves a usable copy that asks for none.
+        if admin is not None:
+            TokenFile(config.data_dir).keep_only(admin)
         write_current(dependencies.files, layout.root, FIRST_GENERATION)
         return identity
+
+
+def new_admin_token(dependencies: Dependencies) -> tuple[str, Token]:
+    """Make the first token of a restored store. Returns its text, which is shown once, and the record to store."""
+    return make_token("admin", name="admin", created_us=dependencies.clock.epoch_ms() * 1_000)
 
 
 @contextmanager

@@ -52,7 +52,7 @@ SET_AGAIN: Final = (
         "sudo shoal restore /mnt/usb --service --key-file backup-key",
         "shoal restore monday.shoal --data-dir ./restored",
         "shoal restore monday.shoal tuesday.shoal wednesday.shoal --data-dir ./restored",
-        "shoal restore monday.shoal --nats tls://a:4222 --nats-credentials shoal.creds",
+        "shoal restore monday.shoal --nats tls://a:4222 --nats-monitor http://a:8222 --nats-credentials shoal.creds",
     )
 )
 @click.argument("files", nargs=-1, required=True, type=click.Path(exists=True, path_type=Path))
@@ -92,7 +92,7 @@ SET_AGAIN: Final = (
 @click.option(
     "--nats-monitor",
     metavar="URLS",
-    help="The monitoring ports of NATS, used to check that NATS syncs each write to disk.",
+    help="The monitoring ports of all NATS servers, which must show that NATS syncs each write to disk.",
 )
 @click.option(
     "--config",
@@ -131,15 +131,18 @@ def restore(
 
     --data-dir makes a copy, which leaves MQTT sessions to the original. Start it with `shoald --data-dir DIR`.
     It is a new node with the events, streams, snapshots and
-    subscriptions from the backup, but without access tokens. To start a cluster from the new node, pass the --node-id
+    subscriptions from the backup, but without its tokens. To start a cluster from the new node, pass the --node-id
     and --cluster-id that are in the new node's certificate, and start shoald with --mode cluster.
 
     With --nats, the backup fills the empty log that --cluster-id names. Start the nodes only afterwards, with empty
     data directories. The databases are built in TMPDIR (by default /var/tmp) first, which needs space for them.
 
-    With --json it prints one document: {"data_dir", "node_id", "cluster_id", "set_again"}. With --nats, the first two
-    are null. With --url or --service, "former_data" takes the place of "data_dir", "tokens" lists the added ones,
-    and "left_out" the others, each with its "reason".
+    If the node of the backup asked for a token, the result does too. Unless the result has tokens of its own, the
+    command prints a new admin token.
+
+    With --json it prints one document: {"data_dir", "node_id", "cluster_id", "admin_token", "set_again"}. With --nats,
+    the first two are null. With --url or --service, "former_data" takes the place of "data_dir", "tokens" lists the
+    added ones, and "left_out" the others, each with its "reason".
     """
     if root is not None and not service:
         raise click.UsageError("--root needs --service")
@@ -195,7 +198,9 @@ def _restore_new(
     as_json: bool,
 ) -> None:
     require_posix("restoring without --url")
+    from shoal.node.backups.restore import new_admin_token
     from shoal.node.backups.restore import restore as fill
+    from shoal.storage.backups.protection import needs_token
     from shoal.storage.backups.selection import open_files
     from shoal.storage.dependencies import Dependencies
 
@@ -212,16 +217,17 @@ def _restore_new(
         _advise(WentBack(later))
     with ProgressBar("checking the files", in_bytes=True) as work:
         backups, rounds = open_files(paths, work.advance)
+    admin_token, admin = new_admin_token(Dependencies()) if needs_token(backups, rounds) else (None, None)
     with ProgressBar("restoring", in_bytes=True) as work:
         try:
             if nats is None:
-                node = fill(backups, settings, Dependencies(), work.advance, rounds)
+                node = fill(backups, settings, Dependencies(), work.advance, rounds, admin=admin)
                 node_id = node.node_id
                 cluster_id = node.cluster_id
             else:
                 from shoal.jetstream.restore import restore_log
 
-                asyncio.run(restore_log(backups, settings, Dependencies(), work.advance, rounds))
+                asyncio.run(restore_log(backups, settings, Dependencies(), work.advance, rounds, admin=admin))
                 cluster_id = settings.cluster_id
         except DiskFull as error:
             raise Failure(error.detail, UNAVAILABLE) from error
@@ -229,7 +235,7 @@ def _restore_new(
             interrupted = Interrupted()
             interrupted.add_note(f"{data_dir or 'the log'} is not complete yet: run the same command again")
             raise interrupted from None
-    _report(data_dir, node_id, cluster_id, as_json=as_json)
+    _report(data_dir, node_id, cluster_id, admin_token, as_json=as_json)
 
 
 def _has_forked(later: Path, restored: Path) -> bool:
@@ -266,19 +272,34 @@ def _settings(data_dir: Path | None, for_nats: dict[str, str | None], given: dic
     return settings
 
 
-def _report(data_dir: Path | None, node_id: str | None, cluster_id: str | None, *, as_json: bool) -> None:
+def _report(
+    data_dir: Path | None,
+    node_id: str | None,
+    cluster_id: str | None,
+    admin_token: str | None,
+    *,
+    as_json: bool,
+) -> None:
     if as_json:
         directory = None if data_dir is None else str(data_dir)
         print_json(
-            {"data_dir": directory, "node_id": node_id, "cluster_id": cluster_id, "set_again": SET_AGAIN}
+            {
+                "data_dir": directory,
+                "node_id": node_id,
+                "cluster_id": cluster_id,
+                "admin_token": admin_token,
+                "set_again": SET_AGAIN,
+            }
         )
         return
     if data_dir is None:
         click.echo(one_line(f"the log of cluster {cluster_id} is restored"))
-        note(one_line(f"start its nodes with: shoald --mode jetstream --cluster-id {cluster_id} --nats URLS"))
+        options = f"--cluster-id {cluster_id} --nats URLS --nats-monitor URLS"
+        note(one_line(f"start its nodes with: shoald --mode jetstream {options}"))
     else:
         click.echo(one_line(f"{data_dir} is restored, as node {node_id} of cluster {cluster_id}"))
         note(one_line(f"start it with: shoald --data-dir {data_dir}"))
+    _print_admin_token(admin_token)
     _note_next_steps(SET_AGAIN)
 
 
@@ -289,6 +310,7 @@ def _report_in_place(restored: Restored, *, on_card: bool, as_json: bool) -> Non
     click.echo(one_line(f"node {restored.node_id} is restored"))
     how = ", with `shoal device salvage --delete-damaged`" if on_card else ""
     note(one_line(f"its former data stays in {restored.former_data} until you delete it{how}"))
+    _print_admin_token(restored.admin_token)
     if restored.tokens:
         note("these tokens work again, if the node has its former address and HTTPS authority:")
     for each in restored.tokens:
@@ -298,6 +320,13 @@ def _report_in_place(restored: Restored, *, on_card: bool, as_json: bool) -> Non
     for each in restored.left_out:
         note("  - " + one_line(f"{each.id} {each.role} {each.name}: {each.reason}"))
     _note_next_steps(tuple(restored.set_again))
+
+
+def _print_admin_token(text: str | None) -> None:
+    if text is not None:
+        click.echo(
+            f"it asks for a token, as its original did. Its new admin token is shown only once: {text}"
+        )
 
 
 def _note_next_steps(set_again: tuple[str, ...]) -> None:
