@@ -20,7 +20,7 @@ from shoal.base.transports import abort
 from shoal.config import NatsConfig
 from shoal.errors import ConfigError
 from shoal.jetstream.credentials import UserKey, tls_context
-from shoal.jetstream.requirements import check_greeting
+from shoal.jetstream.requirements import check_greeting, check_key
 
 
 class Refused(errors.Error):
@@ -72,11 +72,10 @@ class _Socket(TcpTransport):
 class CheckingClient(Client):
     """A NATS client with extra connection checks. It overrides private methods, as nats-py has no hooks.
 
-    `report_error` receives the errors that the server sends. With `is_guest`, the client connects without its key
-    if the server allows that (`no_auth_user`).
+    `report_error` receives the errors that the server sends.
     """
 
-    def __init__(self, settings: NatsConfig, report_error: ErrorCallback, *, is_guest: bool = False) -> None:
+    def __init__(self, settings: NatsConfig, report_error: ErrorCallback) -> None:
         super().__init__()
         self._report_error = report_error
         self._settings = settings
@@ -89,10 +88,6 @@ class CheckingClient(Client):
         # The *greeting* is the INFO message with which a server begins each connection, before the login.
         self.greeting: dict[str, Any] = {}
         self._logged_in = self._is_greeted = False
-        # Releases up to 0.6.0 could put the log into the account of guests, so a node must be able to look there.
-        self.is_guest = is_guest
-        self.key_is_optional = False
-        """`key_is_optional` says that a key is the only login, and that the latest server does not demand it."""
         self._latest_server: Srv | None = None
 
     @property
@@ -181,6 +176,7 @@ class CheckingClient(Client):
         settings = self._settings
         server = self._latest_server
         check_greeting(settings, self.server, (server and server.uri.hostname) or "", greeting)
+        check_key(settings, self.server, greeting)
         self.greeting = greeting
         if self._needs_tls and not greeting.get("tls_required"):
             # nats-py uses TLS only if the server's greeting requires it, even for a tls:// URL. Edit the greeting to
@@ -202,10 +198,8 @@ class CheckingClient(Client):
             self._signature_cb = key.sign
             self._public_nkey = key.public_key
             self._user_jwt_cb = None if jwt is None else lambda: jwt
-            # A URL with "@" has a user or a token, so the key is then not the only login.
-            self.key_is_optional = not (greeting.get("auth_required") or "@" in "".join(settings.servers))
             # A server with `no_auth_user` demands no credentials, and nats-py then sends the key only if this is set.
-            self._auth_configured = not (self.is_guest and self.key_is_optional)
+            self._auth_configured = True
 
     def _connect_command(self) -> bytes:
         """Name the key beside its JWT. A server without an operator ignores a JWT, and would see a guest."""

@@ -1,10 +1,5 @@
 """A node's connection to NATS: it logs in, reports trouble, and calls the JetStream API.
 
-A NATS server with `no_auth_user` also admits *guests*, which are clients without a key, and may give them another
-account with other streams. The log may be in either account, so on such a server `connect` looks in both. It stays a
-guest only if the guests have a separate log, and the key's log is missing or empty, or this node's data came from the
-guests' log.
-
 NATS reports trouble through `_on_error`, which keeps three kinds apart. A *refusal* is a rejected login or certificate,
 which a retry cannot cure. A *denial* is a missing permission for a subject. Any other *failure* may pass by itself.
 """
@@ -60,58 +55,18 @@ class ApiError(Unavailable):
         )
 
 
-async def connect(
-    config: Config, name: str, patience_s: float = PATIENCE_S, *, guests: bool = True
-) -> Connection:
+async def connect(config: Config, name: str, patience_s: float = PATIENCE_S) -> Connection:
     """Connect to one of the configured servers. `name` identifies the client in the monitoring of NATS.
 
-    With `guests`, connect without the key if the log is in their account, where releases up to 0.6.0 could put it.
     Raises ConfigError if the operator must act, and Unavailable if no server responds in time.
     """
-    with_key = Connection(config)
-    # A *guest* connects without its key, which a NATS server with `no_auth_user` allows.
-    guest = Connection(config, is_guest=True)
-    chosen = None
-    refusal = None
+    connection = Connection(config)
     try:
-        try:
-            await with_key.open(name, patience_s)
-        except ConfigError as error:
-            refusal = error
-        stays_guest = (
-            guests
-            and with_key.client.key_is_optional
-            and await _stays_guest(with_key, guest, name, patience_s)
-        )
-        if refusal and not stays_guest:
-            raise refusal
-        chosen = guest if stays_guest else with_key
-        guest.is_probe = False
-        return chosen
-    finally:
-        for unused in {with_key, guest} - {chosen}:
-            await unused.close()
-
-
-async def _stays_guest(own: Connection, guest: Connection, name: str, patience_s: float) -> bool:
-    """Return whether to use the guests' log.
-
-    Anybody can create that log. So if the key's log has entries, the guests' wins only if this node's data came from
-    it.
-    """
-    key_log = await own.find_log(patience_s) if own.was_opened else None
-    guest_log = None
-    # If NATS refuses guests (ConfigError), they have no log. If it does not respond to them (Unavailable), that is
-    # unknown. A node whose key has a log can use that one, so it tries only briefly. Any other must wait and then fail,
-    # or it might begin an empty log beside the real one.
-    with suppress(ConfigError, *([Unavailable] if key_log else [])):
-        await guest.open(name, 1 if key_log else patience_s)
-        guest_log = await guest.find_log(0 if key_log else patience_s)
-    own.guests_have_log = guest_log is not None
-    # Equal creation times mean that both connections see the same stream.
-    if key_log is None or guest_log is None or key_log["created"] == guest_log["created"]:
-        return key_log is None and guest_log is not None
-    return not key_log["state"]["messages"] or await remembered(own.config.data_dir) == guest_log["created"]
+        await connection.open(name, patience_s)
+    except BaseException:
+        await connection.close()
+        raise
+    return connection
 
 
 async def remembered(data_dir: Path) -> str | None:
@@ -128,15 +83,14 @@ class Connection:
     While it is disconnected, `client.publish` raises an error instead of buffering the message.
     """
 
-    def __init__(self, config: Config, *, is_guest: bool = False) -> None:
+    def __init__(self, config: Config, *, is_probe: bool = False) -> None:
         self.config: Final = config
         self.settings: Final = config.nats
         self.names: Final = Names(config.cluster_id or DEFAULT_JETSTREAM_CLUSTER, config.nats.domain)
-        self.client: Final = CheckingClient(config.nats, self._on_error, is_guest=is_guest)
+        self.client: Final = CheckingClient(config.nats, self._on_error)
         self.on_reconnected: Final[list[Callable[[], None]]] = []
-        self.is_probe = is_guest
+        self._is_probe = is_probe
         """Whether this connection only looks for a log of the guests, so that its errors are not logged."""
-        self.guests_have_log = False
         # `_started` says that `open` has tried to connect, and `was_opened` that it has succeeded.
         self._started = self.was_opened = False
         self._refusals: dict[str, ConfigError] = {}
@@ -187,15 +141,6 @@ class Connection:
             raise Unavailable(self._disconnected()) from None
         self.was_opened = True
         self._failure = "no response"
-
-    async def find_log(self, patience_s: float) -> dict[str, Any] | None:
-        """Return what NATS reports of the log, or None if this user has none. Raises Unavailable."""
-        try:
-            return await self.api(f"STREAM.INFO.{self.names.stream}", patience_s=patience_s)
-        except (ApiError, ConfigError) as error:
-            if isinstance(error, ApiError) and error.transient:
-                raise
-            return None
 
     async def close(self) -> None:
         """Close the connection for good."""
@@ -249,7 +194,7 @@ class Connection:
                     map(self.client.greeting.get, ("jetstream", "cluster"))
                 )
                 is_final = not may_reach_jetstream or (
-                    self.is_probe and time.monotonic() >= began_s + patience_s
+                    self._is_probe and time.monotonic() >= began_s + patience_s
                 )
                 if isinstance(error, errors.NoRespondersError) and is_final:
                     problem = f"{self.client.server} runs without JetStream. Start it with --jetstream"
@@ -287,17 +232,15 @@ class Connection:
             if not self.was_opened:
                 # Raising here ends `open`. That happens once every server has refused, including those that the client
                 # has discovered. If a server refuses a second time, all have been tried, and it is enough that as many
-                # have refused as are configured. A refused optional key ends `open` at once, so that `connect` can try
-                # as a guest.
+                # have refused as are configured.
                 needed = self.settings.servers if server in self._refusals else self.client.servers
                 self._refusals[server] = refusal
-                is_unknown_key = self.client.key_is_optional and refusal.key == "nats.credentials_file"
-                if is_unknown_key or len(self._refusals) >= len(needed):
+                if len(self._refusals) >= len(needed):
                     raise refusal from None
             text = self._failure = str(refusal)
         else:
             text = self._failure = f"{server}: {text}"
-        should_log = (self.was_opened or server in self._refusals) and not self.is_probe
+        should_log = (self.was_opened or server in self._refusals) and not self._is_probe
         if should_log and text not in self._logged and len(self._logged) < 100:
             self._logged.add(text)
             _log.warning("%s", text)

@@ -12,7 +12,9 @@ import asyncio
 import contextlib
 import logging
 import math
-from typing import Any, Final
+import time
+from itertools import count
+from typing import Any, Final, NamedTuple
 from urllib.parse import ParseResult
 
 import aiohttp
@@ -24,9 +26,9 @@ from shoal.base.address import join_address
 from shoal.base.findings import Finding
 from shoal.base.text import escape_lines
 from shoal.errors import ConfigError, ShoalError, Unavailable
-from shoal.jetstream.connection import Connection, connect
+from shoal.jetstream.connection import PATIENCE_S, Connection, connect
 from shoal.jetstream.credentials import UserKey, expiring, tls_context
-from shoal.jetstream.replicas import Replicas, replicas_of
+from shoal.jetstream.replicas import SILENT_NS, Replicas, replicas_of
 from shoal.jetstream.requirements import Document, check_greeting, check_sync, check_version, differences
 from shoal.jetstream.streams import check_streams
 from shoal.observe.released_texts import of_text
@@ -35,7 +37,11 @@ _log = logging.getLogger("shoal.jetstream")
 
 STREAMS_INTERVAL_S: Final = 5.0
 _SERVERS_INTERVAL_S: Final = 60.0
+START_PATIENCE_S: Final = PATIENCE_S + SILENT_NS / 1e9
+"""How long a start waits for a monitor. That is enough for NATS to elect a leader, which then misses a dead server."""
+_RETRY_S: Final = 0.5
 _TIMEOUT_S: Final = 2.0
+_UNKNOWN_LEADER: Final = "the stream's next leader"
 _STATUS_BYTES: Final = 1024 * 1024
 
 
@@ -45,14 +51,50 @@ def nats_error(subject: str, error: str) -> Finding:
     return replace(found, remedy=found.remedy or "Check the NATS servers and their logs")
 
 
+class _Survey(NamedTuple):
+    """What one look at the NATS servers that store the streams has shown."""
+
+    syncing: set[str]
+    unseen: set[str]
+    """The servers whose `sync_interval` is neither visible nor declared."""
+    failures: list[str]
+    """Why a monitoring port or the system account has given no status."""
+
+    def lacking(self, replicas: Replicas) -> set[str]:
+        """Return the `unseen` servers that matter now."""
+        # A server that is down acknowledges nothing, and the nodes must be able to start without it. Its monitor is
+        # down with it, so there must be a failure for each such server. Otherwise it has no monitor at all.
+        is_explained = len(self.unseen) <= len(self.failures)
+        return self.unseen - set(replicas.missing if is_explained else ())
+
+    def finding(self, servers: set[str]) -> Finding:
+        """Report that these servers cannot be seen."""
+        reasons = "".join(f" ({each})" for each in self.failures)
+        what = (
+            f"this node cannot see whether NATS syncs each message on {', '.join(sorted(servers))}{reasons}, "
+            "and by default NATS loses acknowledged events in a power failure"
+        )
+        remedy = (
+            "Set `sync_interval: always` on all servers, and then name all their monitoring ports with "
+            "--nats-monitor, or declare it with SHOAL_NATS_SYNC_INTERVAL=always"
+        )
+        return Finding("nats-settings", "warning", escape_lines(what), remedy, "sync")
+
+
 class ServerChecks:
     """Checks that the settings of the NATS servers and streams are safe.
 
-    An unsafe setting prevents startup. If one appears later, the node logs a warning and keeps serving.
+    A setting that is unsafe or unknown prevents startup. If one appears later, the node reports it and keeps serving.
+
+    `syncing` collects the servers that were seen to sync. A process that reopens its node passes the same set again, so
+    that a monitor which has failed meanwhile does not stop it.
     """
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, syncing: set[str] | None = None) -> None:
         self._connection = connection
+        self._syncing = set() if syncing is None else syncing
+        self._checked_reconnects: int | None = None
+        """The count of reconnects when all servers were last found safe, or None if the latest check did not."""
         self._of_servers: list[Finding] = []
         self._of_streams: list[Finding] = []
         self.replicas: Replicas | None = None
@@ -67,26 +109,35 @@ class ServerChecks:
         return [*of_connection, *self._of_servers, *self._of_streams]
 
     async def start(self) -> None:
-        """Check once, and log the warnings. Raises ConfigError if a server is known to be unsafe."""
-        streams = await check_streams(self._connection)
-        self._of_servers = self._logged(await _check_each_server(self._connection, streams))
+        """Check, and log the warnings. Raises ConfigError or Unavailable unless the servers are known to be safe."""
+        streams, survey = await _require_safe(self._connection, self._syncing, START_PATIENCE_S)
+        self._note_servers(survey, streams, self._connection.client.stats["reconnects"])
         await self._note_streams(streams)
 
     async def run(self, interval_s: float = _SERVERS_INTERVAL_S) -> None:
         """Repeat the checks until the task is cancelled, since servers and streams can be reconfigured."""
         pause_s = min(interval_s, STREAMS_INTERVAL_S)
-        while True:
-            for _ in range(math.ceil(interval_s / pause_s)):
-                await asyncio.sleep(pause_s)
-                streams = await self._check_streams()
+        for number in count(1):
+            await asyncio.sleep(pause_s)
+            streams = await self._check_streams()
+            is_due = number % math.ceil(interval_s / pause_s) == 0
+            reconnects = self._connection.client.stats["reconnects"]
             # Reconnect, because a NATS subscription that was denied is retried only on a new connection.
-            if self._connection.problem:
+            if is_due and self._connection.problem:
                 await self._connection.client.force_reconnect()
-            elif streams:
+            # After a reconnection, NATS may have been restarted with other settings.
+            elif streams and (is_due or reconnects != self._checked_reconnects):
                 try:
-                    self._of_servers = self._logged(await _check_each_server(self._connection, streams))
+                    self._note_servers(await _survey(self._connection, streams), streams, reconnects)
                 except ShoalError as error:
+                    self._checked_reconnects = None
                     self._of_servers = self._logged([nats_error("servers", str(error))])
+
+    def _note_servers(self, survey: _Survey, streams: list[Document], reconnects: int) -> None:
+        self._syncing |= survey.syncing
+        self._checked_reconnects = None if survey.unseen else reconnects
+        lacking = survey.lacking(replicas_of(streams)) - {_UNKNOWN_LEADER}
+        self._of_servers = self._logged([survey.finding(lacking)] if lacking else [])
 
     async def _check_streams(self) -> list[Document]:
         try:
@@ -115,41 +166,41 @@ class ServerChecks:
 
 
 async def check_servers(connection: Connection) -> list[Finding]:
-    """Check the servers and the streams once, and return the warnings. Raises ConfigError and NotFound."""
-    streams = await check_streams(connection)
-    return [*await _check_each_server(connection, streams), *await _findings(connection, streams)]
+    """Check as a starting node does, but only once, and return the warnings. Raises ShoalError."""
+    streams, _ = await _require_safe(connection, set(), 0)
+    return await _findings(connection, streams)
+
+
+async def _require_safe(
+    connection: Connection, syncing: set[str], patience_s: float
+) -> tuple[list[Document], _Survey]:
+    """Return the streams and a survey once each server is known to sync, or is among those in `syncing`.
+
+    Raises Unavailable if a monitor has not responded in time, and otherwise ConfigError or NotFound.
+    """
+    deadline_s = time.monotonic() + patience_s
+    while True:
+        streams = await check_streams(connection)
+        survey = await _survey(connection, streams)
+        lacking = survey.lacking(replicas_of(streams)) - syncing
+        if not lacking:
+            return streams, survey
+        problem = str(survey.finding(lacking))
+        if not survey.failures and _UNKNOWN_LEADER not in lacking:
+            raise ConfigError("nats.monitor_urls", problem)
+        if time.monotonic() >= deadline_s:
+            raise Unavailable(problem)
+        await asyncio.sleep(_RETRY_S)
 
 
 async def _findings(connection: Connection, streams: list[Document]) -> list[Finding]:
     different = (text for each in streams for text in differences(connection.settings, each["config"]))
-    found = [replicas_of(streams).warning(), *different, _guest_warning(connection)]
+    found = [replicas_of(streams).warning(), *different]
     return [*filter(None, found), *await asyncio.to_thread(list, expiring(connection.settings))]
 
 
-def _guest_warning(connection: Connection) -> Finding | None:
-    """Warn if guests, the clients that NATS admits without credentials, can or may reach the log."""
-    client = connection.client
-    stream = connection.names.stream
-    # `key_is_optional` says that the node's only login is a key, and that the server also admits clients without one.
-    # The node is then a guest if it has connected as one, or if the server knows no keys and so sends no nonce to sign.
-    if client.key_is_optional and (client.is_guest or "nonce" not in client.greeting):
-        what = "this node uses its log as a guest of NATS, so anybody without credentials has admin access"
-        remedy = "Make the node's key a user of the guests' account, remove `no_auth_user`, and restart NATS"
-        return Finding("nats-settings", "warning", what, remedy, "guests")
-    what = f"guests of NATS have a stream {stream} too, although this node logs in"
-    remedy = (
-        "If they share the key's account, remove `no_auth_user`. Or see `shoal manual reference/jetstream`"
-    )
-    found = Finding("nats-settings", "warning", what, remedy, "guests")
-    return found if client.key_is_optional and connection.guests_have_log else None
-
-
-async def _check_each_server(connection: Connection, streams: list[Document]) -> list[Finding]:
-    """Check that the NATS servers sync each message to disk. Raises ConfigError for an unsafe server.
-
-    If a server's `sync_interval` cannot be read, return a warning. The warning is omitted if the node's configuration
-    states that the interval is "always".
-    """
+async def _survey(connection: Connection, streams: list[Document]) -> _Survey:
+    """Find out which NATS servers sync each message to disk. Raises ConfigError for an unsafe server."""
     settings = connection.settings
     async with asyncio.TaskGroup() as group:
         greetings = {url: group.create_task(_greeting(connection, url)) for url in connection.client.servers}
@@ -165,19 +216,8 @@ async def _check_each_server(connection: Connection, streams: list[Document]) ->
     for name in holders & statuses.keys():
         check_version(f"the NATS server {escape_lines(name)}", statuses[name].get("version"))
         check_sync(f"the NATS server {escape_lines(name)}", statuses[name])
-    unseen = holders - statuses.keys()
-    if not unseen or settings.sync_interval == "always":
-        return []
-    reasons = "".join(f" ({each})" for each in results if isinstance(each, str))
-    what = (
-        f"this node cannot see whether NATS syncs each message on {', '.join(sorted(unseen))}{reasons}, "
-        "and by default NATS loses acknowledged events in a power failure"
-    )
-    remedy = (
-        "Set `sync_interval: always` on all servers, and then name their monitoring ports with --nats-monitor "
-        "or declare it with SHOAL_NATS_SYNC_INTERVAL=always"
-    )
-    return [Finding("nats-settings", "warning", escape_lines(what), remedy, "sync")]
+    unseen = set() if settings.sync_interval == "always" else holders - statuses.keys()
+    return _Survey(holders & statuses.keys(), unseen, [each for each in results if isinstance(each, str)])
 
 
 def _holders(connection: Connection, streams: list[Document]) -> set[str]:
@@ -185,7 +225,9 @@ def _holders(connection: Connection, streams: list[Document]) -> set[str]:
     holders = set()
     for stream in streams:
         cluster = stream.get("cluster", {})
-        holders |= {cluster.get("leader"), *(peer["name"] for peer in cluster.get("replicas", ()))}
+        # Without a leader, the list of replicas lacks the server that has responded.
+        unnamed = _UNKNOWN_LEADER if stream["config"]["num_replicas"] > 1 else None
+        holders |= {cluster.get("leader") or unnamed, *(peer["name"] for peer in cluster.get("replicas", ()))}
     return set(filter(None, holders)) or {connection.client.greeting["server_name"]}
 
 
@@ -248,7 +290,7 @@ async def _ask_system_account(connection: Connection, servers: set[str]) -> list
         connection.config, nats=replace(settings, servers=settings.addresses, credentials_file=path)
     )
     try:
-        system = await connect(config, "checks", _TIMEOUT_S, guests=False)
+        system = await connect(config, "checks", _TIMEOUT_S)
     except ShoalError:
         return [f"NATS does not accept {path}"]
     try:

@@ -19,6 +19,12 @@ Document = Mapping[str, Any]
 LOWEST_VERSION: Final = (2, 14, 3)
 """Earlier servers have known faults that lose acknowledged messages."""
 
+MOVE_FROM_GUESTS: Final = (
+    "To move a log from the guests' account, start a node without the key, run `shoal backup FILE`, and stop all "
+    "nodes. Run `shoal restore FILE` with the nodes' --nats, --nats-credentials, --nats-monitor and --cluster-id, and "
+    "start the nodes with empty data directories"
+)
+
 _KEEPS_EVERYTHING: Final[Document] = {
     "storage": "file",
     "retention": "limits",
@@ -155,6 +161,19 @@ def check_greeting(settings: NatsConfig, server: str, host: str, greeting: Docum
         "admin access to shoal. Make it ask for credentials, start it with --addr 127.0.0.1, "
         "or accept the risk with SHOAL_NATS_ALLOW_ANONYMOUS=true",
     )
+
+
+def check_key(settings: NatsConfig, server: str, greeting: Document) -> None:
+    """Refuse a NATS server that would ignore the node's key, and admit the node as a guest or not at all."""
+    has_other_login = settings.servers != settings.addresses or greeting.get("tls_verify")
+    # A server that knows any key sends a nonce to sign. Without one, the client cannot present its key.
+    if settings.credentials_file is not None and not has_other_login and "nonce" not in greeting:
+        raise ConfigError(
+            "nats.credentials_file",
+            f"{server} knows no keys, and a node that has a key never works as a guest. Make the key a user of NATS. "
+            "To leave the log in place, give that user the guests' account, and remove `no_auth_user`. "
+            + MOVE_FROM_GUESTS,
+        )
 
 
 def check_sync(server: str, status: Document) -> None:

@@ -134,7 +134,11 @@ async def test_the_system_account_shows_the_sync_setting(secure: SimpleNamespace
         )
         async with connected(secure.urls, system_credentials_file=file, **login) as connection:
             await ensure_streams(connection)
-            assert bool(await check_servers(connection)) is not system
+            if system:
+                assert await check_servers(connection) == []
+            else:
+                with pytest.raises(Unavailable, match=r"does not respond to nats\.system_credentials_file"):
+                    await check_servers(connection)
 
 
 @pytest.mark.parametrize(

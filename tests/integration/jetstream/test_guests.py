@@ -1,8 +1,10 @@
-"""A node presents its key to a server that admits guests, but keeps a log that an earlier release left with them."""
+"""A node that has a key never works as a guest of NATS, and says how to move a log that the guests have."""
 
 from __future__ import annotations
 
 import asyncio
+import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,15 +14,17 @@ from shoal.errors import ConfigError, Unavailable
 from shoal.jetstream.client import CheckingClient
 from shoal.jetstream.credentials import UserKey
 from shoal.jetstream.durability import check_servers
+from shoal.jetstream.guests import refuse_log_of_guests
 from shoal.jetstream.streams import ensure_streams
 from shoal_host.local.cluster_layout import free_port, free_ports
 from shoal_host.local.nats_servers import NatsServer
 from tests.support.fixtures.cli import run
-from tests.support.servers.jetstream_cluster import Replica, jetstream_cluster
+from tests.support.fixtures.tokens import add, bearer
+from tests.support.servers.jetstream_cluster import JetStreamCluster, jetstream_cluster
 from tests.support.servers.nats import nats_servers
 from tests.support.servers.nats_connection import connected
 from tests.support.servers.nats_credentials import Accounts, write_seed
-from tests.support.waiting import eventually
+from tests.support.waiting import containing, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("hurried")]
 
@@ -63,8 +67,10 @@ def site(tmp_path: Path) -> Iterator[Site]:
         yield made
 
 
-def about_guests(replica: Replica) -> str:
-    return "".join(str(each) for each in replica.node.findings() if each.subject == "guests")
+async def refusal(cluster: JetStreamCluster, name: str, site: Site) -> str:
+    with pytest.raises(ConfigError) as caught:
+        await cluster.start(name, **site.key)
+    return str(caught.value)
 
 
 @pytest.mark.parametrize("kind", ["seed", "creds", "password"])
@@ -82,7 +88,7 @@ async def test_a_new_log_is_in_the_account_of_the_credentials(site: Site, tmp_pa
         await site.restart(site.nats.servers[0].settings)
         await eventually(lambda: node.node._connection.client.stats["reconnects"])
         await eventually(lambda: node.node.why_unavailable() is None)
-        assert (await node.data(), about_guests(node)) == ([1], "")
+        assert await node.data() == [1]
     assert await site.accounts_with_streams() == {"OWN"}
 
 
@@ -92,84 +98,103 @@ async def test_a_token_is_sent_although_it_is_not_asked_for(site: Site) -> None:
             pass
 
 
-@pytest.mark.parametrize("own", ["the key", "another key", "no key"])
-async def test_a_log_of_guests_is_kept_until_the_advice_is_followed(
-    site: Site, tmp_path: Path, own: str
-) -> None:
-    users = {"the key": site.user, "another key": f"{{nkey: {write_seed(tmp_path / 'other')}}}", "no key": ""}
-    await site.restart(accounts(users[own]))
-    async with jetstream_cluster(tmp_path, site.urls) as cluster:
-        await (await cluster.start("a")).append(1)
-        await cluster.stop("a")
-        nodes = [await cluster.start(name, **site.key) for name in ("empty", "a")]
-
-        async def restart(settings: str) -> None:
-            stats = [each.node._connection.client.stats for each in nodes]
-            before = [each["reconnects"] for each in stats]
-            await site.restart(settings)
-            await eventually(lambda: all(s["reconnects"] > n for s, n in zip(stats, before, strict=True)))
-            await eventually(lambda: not any(each.node.why_unavailable() for each in nodes))
-
-        await restart(accounts(users[own]))
-        for node in nodes:
-            assert "a user of the guests' account, remove `no_auth_user`" in about_guests(node)
-            assert await node.data("local") == [1]
-        advised = accounts("", f"{GUEST}, {site.user}", admits=False)
-        await restart(advised)
-        await restart(
-            accounts(users[own])
-        )  # In a NATS cluster, another server may not have been changed yet.
-        await restart(advised)
-        await eventually(lambda: not any(map(about_guests, nodes)))
-        later = await cluster.start("later", **site.key)
-        assert (await later.data("local"), about_guests(later)) == ([1], "")
-    assert await site.accounts_with_streams() == {"GUESTS"}
-
-
-async def test_a_restore_moves_the_log_to_the_key_and_a_cache_chooses_between_two(
-    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_log_of_guests_is_moved_by_following_the_refusal(site: Site, tmp_path: Path) -> None:
     async with jetstream_cluster(tmp_path, site.urls) as cluster:
         cluster_id, backup = cluster.settings["cluster_id"], str(tmp_path / "backup.shoal")
         old = await cluster.start("old")
         await old.append(1)
-        assert (await asyncio.to_thread(run, "backup", backup, "--url", old.shoald.urls[0])).exit_code == 0
-        await old.append(2)
+        former_token = await add(tmp_path / "old", "admin")
+        await eventually(lambda: old.node.node.shared_tokens.tokens)
         await cluster.stop("old")
-        monkeypatch.setenv("SHOAL_NATS_SERVERS", site.urls[0])
-        options = ("--nats-credentials", str(site.file), "--cluster-id", cluster_id)
-        result = await asyncio.to_thread(run, "restore", backup, *options)
-        assert result.exit_code == 0, result.output
+        advice = await refusal(cluster, "old", site)
+        assert await refusal(cluster, "new", site) == advice
+        assert await site.accounts_with_streams() == {"GUESTS"}
 
-        old, new = [await cluster.start(name, **site.key) for name in ("old", "new")]
-        assert (await old.data(), await new.data()) == ([1, 2], [1])
-        assert "as a guest of NATS" in about_guests(old)
-        assert f"have a stream shoal-{cluster_id} too" in about_guests(new)
-        for name in ("old", "new"):
-            await cluster.stop(name)
-        async with connected(site.urls, cluster_id=cluster_id) as guest:
-            for stream in (guest.names.stream, guest.names.bucket_stream):
-                await guest.api(f"STREAM.DELETE.{stream}")
+        assert "start a node without the key, run `shoal backup FILE`, and stop all nodes" in advice
+        url = (await cluster.start("old")).shoald.urls[0]
+        made = await asyncio.to_thread(run, "backup", backup, "--url", url, "--token", former_token)
+        assert made.exit_code == 0, made.output
+        await cluster.stop("old")
+        values = {
+            "--nats": site.urls[0],
+            "--nats-credentials": str(site.file),
+            "--nats-monitor": site.nats.servers[0].monitor_url,
+            "--cluster-id": cluster_id,
+        }
+        options = (f"{name}={values[name]}" for name in re.findall(r"--[a-z-]+", advice))
+        restored = await asyncio.to_thread(run, "restore", backup, *options, "--json")
+        assert restored.exit_code == 0, restored.output
+        admin = bearer(json.loads(restored.stdout)["admin_token"])
+
+        assert "start with an empty data directory" in await refusal(cluster, "old", site)
         new = await cluster.start("new", **site.key)
-        assert (await new.data(), about_guests(new)) == ([1], "")
+        await new.append(2, headers=admin)
+        assert await new.data(headers=admin) == [1, 2]
+        assert (await new.http.append("s", 3)).status == 401
+        async with connected(site.urls) as guest:
+            for stream in re.search(r"delete the guests' streams (\S+) and (\S+)", advice).groups():
+                await guest.api(f"STREAM.DELETE.{stream}")
+    assert await site.accounts_with_streams() == {"OWN"}
 
 
-async def test_empty_streams_of_the_key_do_not_displace_the_log_of_guests(site: Site, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (accounts(""), accounts("", f"{GUEST}, KEY", admits=False)),
+        ("jetstream {}", "jetstream {}\nauthorization { users: [KEY] }"),
+        # This server says that it requires credentials, and admits guests all the same.
+        (
+            "jetstream {}\naccounts { SYS { users: [{user: s, password: s}] } }\nsystem_account: SYS",
+            "jetstream {}\nauthorization { users: [KEY] }",
+        ),
+    ],
+    ids=["no_auth_user", "no users", "only the system account"],
+)
+async def test_a_server_that_knows_no_keys_is_refused_until_the_key_has_the_account_of_the_log(
+    site: Site, tmp_path: Path, before: str, after: str
+) -> None:
+    await site.restart(before)
     async with jetstream_cluster(tmp_path, site.urls) as cluster:
+        await (await cluster.start("a")).append(1)
+        await cluster.stop("a")
+        assert "Make the key a user of NATS" in await refusal(cluster, "a", site)
+        await site.restart(after.replace("KEY", site.user))
+        assert await (await cluster.start("new", **site.key)).data() == [1]
+
+
+async def test_a_running_node_does_not_reconnect_as_a_guest(site: Site, tmp_path: Path) -> None:
+    async with jetstream_cluster(tmp_path, site.urls) as cluster:
+        node = await cluster.start("a", **site.key)
+        await node.append(1)
+        await site.restart(accounts(""))
+        await eventually(lambda: str(node.node.findings()), containing("knows no keys"))
+        assert not node.node._connection.client.is_connected
+        await site.restart(accounts(site.user))
+        await eventually(lambda: node.node.why_unavailable() is None)
+        assert await node.data() == [1]
+
+
+async def test_empty_streams_count_as_no_log_in_either_account(site: Site, tmp_path: Path) -> None:
+    async with jetstream_cluster(tmp_path, site.urls) as cluster:
+        async with connected(site.urls, cluster_id="unused") as guest:
+            await ensure_streams(guest)
+        await cluster.start("first", cluster_id="unused", **site.key)
         async with connected(
             site.urls, cluster_id=cluster.settings["cluster_id"], credentials_file=site.file
         ) as own:
             await ensure_streams(own)
         await (await cluster.start("a")).append(1)
-        assert await (await cluster.start("b", **site.key)).data() == [1]
+        assert "To move a log" in await refusal(cluster, "b", site)
 
 
-async def test_a_key_in_the_account_of_guests_is_used_with_a_warning(site: Site) -> None:
+async def test_a_key_in_the_account_of_guests_is_refused_from_the_first_start(
+    site: Site, tmp_path: Path
+) -> None:
     await site.restart(accounts("", f"{GUEST}, {site.user}"))
-    async with connected(site.urls, cluster_id="x") as guest:
-        await ensure_streams(guest)
-    async with connected(site.urls, cluster_id="x", credentials_file=site.file) as connection:
-        assert "If they share the key's account" in str(await check_servers(connection))
+    async with jetstream_cluster(tmp_path, site.urls) as cluster:
+        assert "Remove `no_auth_user`" in await refusal(cluster, "a", site)
+        await site.restart(accounts("", f"{GUEST}, {site.user}", admits=False))
+        await (await cluster.start("a", **site.key)).append(1)
 
 
 async def test_an_unknown_key_begins_no_log_among_the_guests(site: Site, tmp_path: Path) -> None:
@@ -181,10 +206,9 @@ async def test_an_unknown_key_begins_no_log_among_the_guests(site: Site, tmp_pat
 
 async def test_no_log_is_begun_while_the_guests_cannot_be_asked(site: Site) -> None:
     await site.restart(accounts(site.user).replace("GUESTS {", "GUESTS { limits { max_connections: 1 },"))
-    async with connected(site.urls):
+    async with connected(site.urls), connected(site.urls, credentials_file=site.file) as own:
         with pytest.raises(Unavailable, match="maximum account active connections"):
-            async with connected(site.urls, credentials_file=site.file, patience_s=3):
-                pass
+            await refuse_log_of_guests(own, 3)
 
 
 @pytest.mark.parametrize(
@@ -203,6 +227,7 @@ async def test_guests_without_rights_cause_no_warning(
 ) -> None:
     await site.restart(accounts(site.user, **guests))
     async with connected(site.urls, credentials_file=site.file, sync_interval="always") as connection:
+        await refuse_log_of_guests(connection)
         await ensure_streams(connection)
         assert (await check_servers(connection), caplog.text) == ([], "")
         if "admits" in guests:
@@ -220,13 +245,14 @@ async def test_a_node_waits_for_the_link_of_the_guests_before_it_begins_a_log(
         settings = accounts(own, guests, admits=False).replace("sync_interval", "domain: hub, sync_interval")
         await site.restart(f"{settings}\nleafnodes {{ listen: 127.0.0.1:{port} }}")
 
-    async def connects_as_guest(**login: Path) -> bool:
+    async def begin_log(**login: Path) -> None:
         async with connected([leaf.url], cluster_id="reef", domain="hub", replicas=1, **login) as connection:
+            await refuse_log_of_guests(connection, 20)
             await ensure_streams(connection)
-            return connection.client.is_guest
+            await connection.client.request(f"{connection.names.log}.entry", b"", timeout=20)
 
     async def counted(client: CheckingClient, *arguments, request=CheckingClient.request, **options):
-        if client.is_guest:
+        if client._settings.credentials_file is None:
             asked_as_guest.append(arguments)
         return await request(client, *arguments, **options)
 
@@ -240,13 +266,14 @@ async def test_a_node_waits_for_the_link_of_the_guests_before_it_begins_a_log(
     await restart_hub(GUEST)
     leaf.start()
     try:
-        await connects_as_guest()
+        await begin_log()
         await restart_hub("")
         monkeypatch.setattr(CheckingClient, "request", counted)
-        starting = asyncio.create_task(connects_as_guest(credentials_file=site.file))
+        starting = asyncio.create_task(begin_log(credentials_file=site.file))
         await eventually(lambda: starting.done() or len(asked_as_guest) > 1)
         await restart_hub(GUEST)
-        assert await starting
+        with pytest.raises(ConfigError, match="in the account of NATS's guests"):
+            await starting
     finally:
         leaf.kill()
     assert await site.accounts_with_streams() == {"GUESTS"}

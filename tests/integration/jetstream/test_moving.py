@@ -58,7 +58,7 @@ async def test_a_store_moves_to_jetstream_and_back_with_a_new_history_each_time(
 
     files = [str(tmp_path / name) for name in ("whole", "increment")]
     result = await asyncio.to_thread(
-        run, "restore", *files, "--nats", log.urls, "--cluster-id", log.cluster_id
+        run, "restore", *files, *shared_nats().options, "--cluster-id", log.cluster_id
     )
     assert result.exit_code == 0, result.output
     assert "shoal tokens create" in result.output
@@ -168,7 +168,7 @@ async def test_a_directory_is_restored_to_jetstream_and_continued_there(log: Log
         await one_round(board, disk)
         content = await everything(board)
     result = await asyncio.to_thread(
-        run, "restore", str(disk), "--nats", log.urls, "--cluster-id", log.cluster_id
+        run, "restore", str(disk), *shared_nats().options, "--cluster-id", log.cluster_id
     )
     assert result.exit_code == 0, result.output
     async with log.node("a") as node:

@@ -30,7 +30,7 @@ async def test_tables_continue_on_each_node_of_a_restored_log_and_after_the_move
         await book(store)
         await store.project(ahead)
     async with new_log(shared_nats().urls, tmp_path) as log:
-        await command("restore", disk, "--nats", log.urls, "--cluster-id", log.cluster_id)
+        await command("restore", disk, *shared_nats().options, "--cluster-id", log.cluster_id)
         async with log.node("a") as node:
             await assert_continues(node.store("main"), first, applied)
             await assert_refused(node.store("main"), ahead, "Restore a later backup")

@@ -102,7 +102,7 @@ async def test_a_server_with_a_bad_certificate_is_passed_over(
         nats_servers(tmp_path / "2", settings=tls.settings) as good,
     ):
         urls = bad.urls + good.urls
-        async with connected(urls, ca_file=tls.ca_file) as connection:
+        async with connected(urls, ca_file=tls.ca_file, sync_interval="always") as connection:
             await ensure_streams(connection)
             await check_servers(connection)
             assert f"{bad.servers[0].port} is not trusted" in caplog.text

@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from shoal.errors import ConfigError, NotFound, Unavailable
-from shoal.jetstream.durability import ServerChecks, check_servers
+from shoal.jetstream.durability import ServerChecks
 from shoal.jetstream.requirements import bucket_settings, log_settings
 from shoal.jetstream.streams import check_streams, ensure_streams, stream_state
 from shoal_host.group import main
@@ -89,13 +89,15 @@ async def test_nodes_that_start_together_create_one_log_with_three_replicas(tmp_
     with nats_servers(tmp_path, 3) as nats:
         monitors = [server.monitor_url for server in nats.servers]
 
-        async def start(url: str, seen: int) -> tuple[int, list[str]]:
+        async def start(url: str, seen: int = 3) -> tuple[int, list[str]]:
             async with connected([url], cluster_id="one", monitor_urls=monitors[:seen]) as connection:
-                return (await ensure_streams(connection)).replicas, await check_servers(connection)
+                replicas, checks = (await ensure_streams(connection)).replicas, ServerChecks(connection)
+                await checks.start()
+                return replicas, checks.warnings
 
-        results = await asyncio.gather(*map(start, nats.urls, (3, 3, 2)))
-        assert results[:2] == [(3, []), (3, [])]
-        assert "on s3," in results[2][1][0].what
+        assert await asyncio.gather(*map(start, nats.urls)) == [(3, [])] * 3
+        with pytest.raises(ConfigError, match="on s3,"):
+            await start(nats.urls[0], 2)
         async with connected(nats.urls, cluster_id="thin", replicas=1) as connection:
             await ensure_streams(connection)
         async with connected(nats.urls, cluster_id="thin") as connection:
@@ -136,30 +138,6 @@ async def test_a_server_that_is_seen_not_to_sync_is_refused_whatever_is_declared
                 await ServerChecks(connection).start()
 
 
-async def test_there_is_a_warning_until_syncing_is_seen_or_declared(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    shared = shared_nats().servers[0]
-    with nats_servers(tmp_path, settings="server_name: other") as unrelated:
-        for settings, warns in [
-            ({}, True),
-            ({"monitor_urls": f"http://127.0.0.1:{free_port()}"}, True),
-            ({"monitor_urls": f"http://127.0.0.1:{shared.port}"}, True),
-            ({"monitor_urls": unrelated.servers[0].monitor_url}, True),
-            ({"monitor_urls": shared.monitor_url}, False),
-            ({"sync_interval": "always"}, False),
-        ]:
-            caplog.clear()
-            async with connected([shared.url], **settings) as connection:
-                await ensure_streams(connection)
-                checks = ServerChecks(connection)
-                await checks.start()
-                assert ["sync_interval: always" in each.remedy for each in checks.warnings] == [
-                    True
-                ] * warns, settings
-                assert caplog.messages == [*map(str, checks.warnings)]
-
-
 async def test_a_setting_that_is_changed_later_is_a_warning_until_it_is_corrected() -> None:
     async with connected(shared_nats().urls, sync_interval="always") as connection:
         await ensure_streams(connection)
@@ -193,6 +171,6 @@ async def test_doctor_checks_nats_without_a_running_node() -> None:
             await stream_state(connection)
         await ensure_streams(connection)
         result, todo = await nats_step()
-        assert (result, todo.startswith("Set `sync_interval: always`")) == ("warning", True)
+        assert (result, todo.startswith("Set `sync_interval: always`")) == ("FAILS", True)
         assert await nats_step(SHOAL_NATS_SYNC_INTERVAL="always") == ("ok", "")
         assert (await nats_step(SHOAL_NATS_REPLICAS="3"))[0] == "FAILS"

@@ -13,6 +13,7 @@ from tests.support.waiting import eventually
 pytest.importorskip("nats", reason="JETSTREAM IS NOT TESTED: install nats-py")
 
 from tests.support.servers.jetstream_cluster import jetstream_cluster
+from tests.support.servers.nats import shared_nats
 from tests.support.sites import Board, command, hurry_and_forget, readings
 
 
@@ -48,7 +49,7 @@ async def test_the_centre_has_every_reading_once_or_the_site_reports_the_gap(tmp
         await retain(sites["mill"].http, "meter", 5, "meter")
         for name in [*old.up]:
             await old.stop(name)
-        log = ("--nats", ",".join(new.settings["nats.servers"]), "--cluster-id", new.settings["cluster_id"])
+        log = (*shared_nats().options, "--cluster-id", new.settings["cluster_id"])
         await command("restore", str(central.path), *log)
 
         nodes, warnings = [each.http for each in await new.grow(3)], {}

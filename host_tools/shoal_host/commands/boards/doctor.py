@@ -175,11 +175,11 @@ async def _nats(settings: Config) -> list[Check]:
     try:
         from shoal.jetstream.connection import connect
         from shoal.jetstream.durability import check_servers
-        from shoal.jetstream.streams import check_streams
+        from shoal.jetstream.guests import refuse_log_of_guests
 
         connection = await connect(settings, "doctor", _NATS_S)
         try:
-            await check_streams(connection)
+            await refuse_log_of_guests(connection, _NATS_S)
             warnings = await check_servers(connection)
         finally:
             await connection.close()
