@@ -89,6 +89,9 @@ spec:
               value: default
             - name: SHOAL_NATS_SERVERS
               value: tls://nats:4222
+            # The monitoring port of every NATS server. A node starts only when these show that NATS syncs each write.
+            - name: SHOAL_NATS_MONITOR_URLS
+              value: http://nats-0.nats-headless:8222,http://nats-1.nats-headless:8222,http://nats-2.nats-headless:8222
             - name: SHOAL_NATS_CREDENTIALS_FILE
               value: /etc/shoal/nats/shoal.creds
             - name: SHOAL_NATS_CA_FILE

@@ -93,7 +93,7 @@ async def test_a_lost_stream_is_restored_from_a_cache(
     (copy / "CACHE").unlink()
     async with opened(small(copy)) as node:
         await back_up(node, tmp_path / "backup")
-    options = ("--nats", servers.urls[0], "--cluster-id", cluster_id)
+    options = (*servers.options, "--cluster-id", cluster_id)
     result = await asyncio.to_thread(run, "restore", str(tmp_path / "backup"), *options)
     assert result.exit_code == 0, result.output
 

@@ -18,7 +18,7 @@ pytest.importorskip("nats", reason="JETSTREAM IS NOT TESTED: install nats-py")
 @pytest.fixture
 def url(tmp_path):
     """Start a two-node cluster on JetStream, and yield the URL of one node."""
-    options = ("--mode", "jetstream", "--nats", shared_nats().urls[0], "--cluster-id", uuid4().hex[:12])
+    options = ("--mode", "jetstream", *shared_nats().options, "--cluster-id", uuid4().hex[:12])
     with ExitStack() as stack:
         for name in ("n1", "n2"):
             listen = f"127.0.0.1:{free_port()}"

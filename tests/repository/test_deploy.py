@@ -231,6 +231,11 @@ def test_pods_on_jetstream_have_a_cache_and_the_credentials_for_nats() -> None:
     assert all(url.startswith("tls://") for url in config.nats.servers)
 
 
+def test_pods_on_jetstream_look_whether_each_nats_server_syncs_instead_of_assuming_it() -> None:
+    nats = on_jetstream().nats
+    assert (len(set(nats.monitor_urls)), nats.sync_interval) == (3, None)
+
+
 def test_a_rolling_update_on_jetstream_waits_for_each_new_pod() -> None:
     deployment, startup = JETSTREAM["Deployment"], JETSTREAM_CONTAINER["startupProbe"]
     assert deployment["strategy"]["rollingUpdate"]["maxUnavailable"] == 0

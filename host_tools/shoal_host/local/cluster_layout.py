@@ -59,9 +59,9 @@ def cluster_options(place: Place, places: Sequence[Place]) -> list[str]:
     return options
 
 
-def jetstream_options(urls: Sequence[str], place: Place, _places: Sequence[Place]) -> list[str]:
-    """Return the `shoald` options for a node whose log is on the NATS servers at `urls`."""
-    return ["--node-id", place.node_id, "--mode", "jetstream", "--nats", ",".join(urls)]
+def jetstream_options(nats_options: Sequence[str], place: Place, _places: Sequence[Place]) -> list[str]:
+    """Return the `shoald` options for a node whose log is on the NATS servers that `nats_options` name."""
+    return ["--node-id", place.node_id, "--mode", "jetstream", *nats_options]
 
 
 def shoald_options(place: Place, places: Sequence[Place], options: Options = cluster_options) -> list[str]:

@@ -197,13 +197,15 @@ class NatsServers:
         """Kill the servers."""
         self.kill()
 
-    def node_options(self, place: Place, places: Sequence[Place]) -> list[str]:
-        """Return the `shoald` options that connect a node to these NATS servers.
-
-        They include the monitoring URLs, through which the node checks the servers' fsync setting.
-        """
+    @property
+    def options(self) -> list[str]:
+        """The options of `shoald` and `shoal restore` that name these servers, and show that they sync each write."""
         monitors = ",".join(server.monitor_url for server in self.servers)
-        return [*jetstream_options(self.urls, place, places), "--nats-monitor", monitors]
+        return ["--nats", ",".join(self.urls), "--nats-monitor", monitors]
+
+    def node_options(self, place: Place, places: Sequence[Place]) -> list[str]:
+        """Return the `shoald` options that connect a node to these NATS servers."""
+        return jetstream_options(self.options, place, places)
 
     def start(self) -> None:
         """Start the servers that are not running, and return at once. Raises ConfigError."""

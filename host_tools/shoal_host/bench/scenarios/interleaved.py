@@ -8,7 +8,6 @@ import statistics
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -27,7 +26,7 @@ from shoal_host.bench.scenarios import backup
 from shoal_host.bench.scenarios.cluster import nats, shoal_nodes
 from shoal_host.local.children import discard, poll
 from shoal_host.local.cluster import LocalCluster
-from shoal_host.local.cluster_layout import Place, cluster_options, jetstream_options
+from shoal_host.local.cluster_layout import Place, cluster_options
 
 _SEARCHES: Final = 50
 _CATCH_UP_S: Final = 900
@@ -123,8 +122,8 @@ async def _follower(leader: Place, new: Place, events: int) -> int:
 
 async def _on_jetstream(bench: Bench, file: Path, place: Place, events: int) -> int:
     async with nats.running(bench) as servers, AsyncExitStack() as stack:
-        await first_line_after_s(*_SHOAL, "restore", str(file), "--nats", ",".join(servers.urls))
-        joining = LocalCluster([place], discard, partial(jetstream_options, servers.urls))
+        await first_line_after_s(*_SHOAL, "restore", str(file), *servers.options)
+        joining = LocalCluster([place], discard, servers.node_options)
         stack.push_async_callback(joining.stop)
         await joining.restart(0)
         return await _read_when_caught_up(joining, events)

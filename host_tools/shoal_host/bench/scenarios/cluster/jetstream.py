@@ -37,7 +37,7 @@ _RAFT: Final = "shoal's own cluster of three"
 async def appends(bench: Bench) -> list[Row]:
     """Measure append rates in JetStream mode, with the writers running in the leader's own process."""
     async with nats.running(bench) as servers:
-        arguments = (servers.urls, servers.servers[0].port, bench.sizes.phase_s)
+        arguments = (servers.options, servers.servers[0].port, bench.sizes.phase_s)
         single, batches = await bench.run_job(list[list[list[float]]], embedded_rates, *arguments)
         plain = f"nats-py with 64 tasks, on NATS {servers.servers[0].monitor('/varz').get('version')}"
     return [
@@ -52,7 +52,7 @@ def rate_row(name: str, what: str, pairs: Pairs, against: str) -> Row:
 
 
 @on_best_loop
-async def embedded_rates(directory: str, urls: list[str], port: int, seconds: float) -> list[Pairs]:
+async def embedded_rates(directory: str, options: list[str], port: int, seconds: float) -> list[Pairs]:
     """Measure the append rates of single events and of batches, each paired with a baseline rate.
 
     Single events are measured without followers, because their baseline (plain publishing to NATS) has no readers
@@ -60,9 +60,9 @@ async def embedded_rates(directory: str, urls: list[str], port: int, seconds: fl
     """
     own, *others = await shoal_nodes.places(Path(directory, "jetstream"))
     lan = await shoal_nodes.places(Path(directory, "raft"))
-    followers = LocalCluster(others, discard, partial(jetstream_options, urls))
+    followers = LocalCluster(others, discard, partial(jetstream_options, options))
     rate = partial(_append_rate, seconds)
-    async with _embedded_leader(own, urls) as store, AsyncExitStack() as stack:
+    async with _embedded_leader(own, options) as store, AsyncExitStack() as stack:
         async with nats.publisher(port) as publish:
             single = [
                 (await rate(store, WRITERS, 1, n), (await load.drive([publish] * WRITERS, seconds)).rate)
@@ -81,11 +81,17 @@ async def _append_rate(seconds: float, store: LocalStore, writers: int, batch: i
 
 
 @asynccontextmanager
-async def _embedded_leader(place: Place, urls: list[str]) -> AsyncIterator[LocalStore]:
+async def _embedded_leader(place: Place, options: list[str]) -> AsyncIterator[LocalStore]:
     """Run the first node of a new JetStream cluster in this process, and yield its default store."""
     from shoal.jetstream.service import JetStreamNode  # needs the optional NATS client
 
-    values = {"data_dir": str(place.data_dir), "mode": "jetstream", "nats.servers": urls}
+    given = dict(zip(options[::2], options[1::2], strict=True))
+    values = {
+        "data_dir": str(place.data_dir),
+        "mode": "jetstream",
+        "nats.servers": given["--nats"],
+        "nats.monitor_urls": given["--nats-monitor"],
+    }
     async with await JetStreamNode.open(config.load(values, {}, None)) as member:
         await member.start()
         async with asyncio.timeout(_READY_S):
@@ -108,7 +114,7 @@ async def http(bench: Bench) -> list[Row]:
         ours, lan = [await shoal_nodes.places(directory / name) for name in ("jetstream", "raft")]
         async with (
             nats.running(bench) as servers,
-            shoal_nodes.running_cluster(ours, partial(jetstream_options, servers.urls)) as cluster,
+            shoal_nodes.running_cluster(ours, servers.node_options) as cluster,
         ):
             async with shoal_nodes.running_cluster(lan):
                 phases = range(bench.sizes.phases + 1)
@@ -143,7 +149,7 @@ async def killed(bench: Bench) -> list[Row]:
     """Measure the outage after the leader is killed. The NATS servers keep running."""
     trials = min(bench.sizes.kills, _MOST_KILLS)
     async with nats.running(bench) as servers:
-        took, errors = await outages.kill_leaders(bench, trials, partial(jetstream_options, servers.urls))
+        took, errors = await outages.kill_leaders(bench, trials, servers.node_options)
     what = f"JetStream, leader killed: next acknowledged append, {trials} trials"
     return [measured("jetstream-killed", what, "s", took, trials_s=took, errors=errors)]
 
@@ -158,10 +164,10 @@ async def new_node(bench: Bench) -> list[Row]:
             await call(backup.Saved, backup.save, str(directory), source.port)
         servers = await stack.enter_async_context(nats.running(bench))
         file = str(directory / "backup")
-        await first_line_after_s("-m", "shoal_host.cli", "restore", file, "--nats", ",".join(servers.urls))
+        await first_line_after_s("-m", "shoal_host.cli", "restore", file, *servers.options)
         for place in await shoal_nodes.places(directory):
             copy = await bench.run_job(backup.Saved, download, servers.urls[0])
-            node = LocalCluster([place], discard, partial(jetstream_options, servers.urls))
+            node = LocalCluster([place], discard, servers.node_options)
             stack.push_async_callback(node.stop)
             pairs.append((await timed(node.start()), copy.seconds))
     what = f"JetStream, a new node on a store of {large.events:,} events is ready"
