@@ -122,7 +122,10 @@ class _Host(NamedTuple):
 
 
 class Shoald:
-    """A running node with its HTTP server. Use it in `async with`. Simulations pass their own dependencies."""
+    """A running node with its HTTP server. Use it in `async with`. Simulations pass their own dependencies.
+
+    `syncing` has the NATS servers that this process has seen to sync each write, and outlasts a reopening.
+    """
 
     def __init__(
         self,
@@ -130,8 +133,10 @@ class Shoald:
         dependencies: Dependencies | None = None,
         log: RecentLog | None = None,
         stop: asyncio.Event | None = None,
+        syncing: set[str] | None = None,
     ) -> None:
         self._config = config
+        self._syncing = syncing
         self._stop = stop or asyncio.Event()
         self._dependencies = dependencies
         self._diagnostics = Diagnostics(log or RecentLog())
@@ -248,7 +253,9 @@ class Shoald:
             from shoal.jetstream.service import JetStreamNode
             from shoal.jetstream.sessions import TunnelSessions
 
-            opening = JetStreamNode.open(config, dependencies=dependencies, clock=clock)
+            opening = JetStreamNode.open(
+                config, dependencies=dependencies, clock=clock, syncing=self._syncing
+            )
             nats = await enter(await self._unless_stopped(opening))
             self._cluster = nats
             self._node = nats.node
@@ -479,8 +486,9 @@ async def serve(
             token_file = config.join_token_file
             seeds = config.seeds
             await enrol_at_first_start(config.tls_dir, token_file, seeds, config.node_id, stop=daemon.stop)
+        syncing: set[str] = set()
         with suppress(_Stopped):
-            await daemon.run(lambda: Shoald(config, dependencies, log, daemon.stop))
+            await daemon.run(lambda: Shoald(config, dependencies, log, daemon.stop, syncing))
 
 
 def run(
