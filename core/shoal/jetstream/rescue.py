@@ -14,8 +14,8 @@ from shoal.jetstream.peers import Status
 def _refill(node: str, url: str, cluster_id: str) -> str:
     return (
         f"refill NATS from {node}: run `shoal backup FILE --local --url {url or 'URL'}`, stop all nodes, run "
-        f"`shoal restore FILE --nats URLS --cluster-id {cluster_id}`, and start the nodes with new data directories. "
-        "Keep the old ones"
+        f"`shoal restore FILE --nats URLS --nats-monitor MONITORS --cluster-id {cluster_id}`, and start the nodes "
+        "with new data directories. Keep the old ones"
     )
 
 

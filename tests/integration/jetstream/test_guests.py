@@ -187,10 +187,12 @@ async def test_empty_streams_count_as_no_log_in_either_account(site: Site, tmp_p
         assert "To move a log" in await refusal(cluster, "b", site)
 
 
+@pytest.mark.parametrize("is_the_guest", [False, True])
 async def test_a_key_in_the_account_of_guests_is_refused_from_the_first_start(
-    site: Site, tmp_path: Path
+    site: Site, tmp_path: Path, is_the_guest: bool
 ) -> None:
-    await site.restart(accounts("", f"{GUEST}, {site.user}"))
+    guest = (await asyncio.to_thread(UserKey, site.file)).public_key if is_the_guest else "guest"
+    await site.restart(accounts("", f"{GUEST}, {site.user}", admits=False) + f"no_auth_user: {guest}")
     async with jetstream_cluster(tmp_path, site.urls) as cluster:
         assert "Remove `no_auth_user`" in await refusal(cluster, "a", site)
         await site.restart(accounts("", f"{GUEST}, {site.user}", admits=False))

@@ -60,6 +60,7 @@ async def outgrown(cluster, nats):
 
 async def follow(advice: str, cluster, nats) -> None:
     """Run the two commands in the advice, and stop all nodes between them."""
+    advice = advice.replace("MONITORS", nats.servers[0].monitor_url)
     backup, restore = (
         shlex.split(command.replace("FILE", str(cluster.directory / "file")).replace("URLS", nats.urls[0]))
         for command in re.findall(r"`shoal (.*?)`", advice)

@@ -142,8 +142,7 @@ async def test_a_restored_log_survives_the_kill_of_all_three_servers(tmp_path: P
             command = (
                 "restore",
                 str(backup.path),
-                "--nats",
-                log.urls,
+                *servers.options,
                 "--cluster-id",
                 log.cluster_id,
                 "--json",

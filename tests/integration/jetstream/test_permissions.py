@@ -43,6 +43,9 @@ async def test_the_documented_permissions_are_exact_and_the_password_is_never_sh
             tmp_path, [nats.urls[0].replace("nats://", "tls://shoal:hunter2@")]
         ) as cluster:
             cluster.settings |= {"cluster_id": None, "nats.sync_interval": None, "nats.ca_file": tls.ca_file}
+            with pytest.raises(ConfigError, match="sync_interval: always") as refused:
+                await cluster.start("n1")
+            cluster.settings["nats.monitor_urls"] = nats.servers[0].monitor_url
             first = await cluster.start("n1")
             # Making a third database copy deletes the oldest one from NATS, which exercises the permission to delete.
             for number in range(3):
@@ -69,8 +72,7 @@ async def test_the_documented_permissions_are_exact_and_the_password_is_never_sh
             assert only_after_faults or re.search(rf"<<- \[{operation} {pattern} ", trace), (
                 f"{subject} is not needed"
             )
-    assert "sync_interval: always" in str(shown[0]["problems"])
-    assert "hunter2" not in f"{shown} {caplog.text}"
+    assert "hunter2" not in f"{shown} {refused.value} {caplog.text}"
 
 
 def manual_user(domain: str | None) -> str:

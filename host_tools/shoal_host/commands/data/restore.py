@@ -294,7 +294,7 @@ def _report(
         return
     if data_dir is None:
         click.echo(one_line(f"the log of cluster {cluster_id} is restored"))
-        options = f"--cluster-id {cluster_id} --nats URLS --nats-monitor URLS"
+        options = f"--cluster-id {cluster_id} --nats URLS --nats-monitor MONITORS"
         note(one_line(f"start its nodes with: shoald --mode jetstream {options}"))
     else:
         click.echo(one_line(f"{data_dir} is restored, as node {node_id} of cluster {cluster_id}"))
