@@ -63,9 +63,9 @@ def reset_at_close(sock: Any) -> None:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
 
 
-def nonblocking_socket(family: int, kind: int) -> socket.socket:
+def nonblocking_socket(family: int, kind: int, protocol: int = 0) -> socket.socket:
     """Return a new socket whose calls never wait."""
-    made = socket.socket(family, kind)
+    made = socket.socket(family, kind, protocol)
     made.settimeout(0)
     return made
 

@@ -14,6 +14,7 @@ import msgspec
 
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import ConfigError, Forbidden, InvalidRequest, ShoalError, Unauthorized, Unavailable
+from shoal.http.protocol import local_users
 from shoal.security.tokens import Role, Token, find, token_id
 
 _log = logging.getLogger(__name__)
@@ -126,8 +127,8 @@ EVERYTHING: Final = Access()
 class Authenticator:
     """Decides which requests are allowed. Tokens are cached for `FRESH_S`, and reloaded only on demand.
 
-    Until the first token is created, every request is allowed, unless `needs_tokens` is set because other machines can
-    reach the node. After the last token is revoked, every request is refused.
+    Until the first token is created, the node's own user and root may do everything, unless `needs_tokens` is set
+    because other machines can reach the node. After the last token is revoked, every request is refused.
     """
 
     def __init__(
@@ -139,6 +140,7 @@ class Authenticator:
         self._loaded_at = float("-inf")
         self._tokens: Sequence[Token] = ()
         self._requires_token = True
+        self._own_users: frozenset[int] | None = frozenset()
         self._loaded = False
         self._loading: asyncio.Future[None] | None = None
         self._refusal: ShoalError | None = None
@@ -153,7 +155,7 @@ class Authenticator:
         """Returns the ids of the tokens that the cluster has revoked. They are refused whatever the file says."""
 
     async def allows_anyone(self) -> bool:
-        """Whether requests need no token now."""
+        """Whether the node has no tokens now. A request must still be authorised, which then checks its user."""
         if self.stale:
             await self.refresh()
         return self._refusal is None and not self._requires_token
@@ -200,6 +202,7 @@ class Authenticator:
         if self._refusal is not None:
             raise self._refusal
         if not self._requires_token:
+            local_users.require_among(self._own_users)
             return EVERYTHING
         if not self._tokens:
             raise Unauthorized(
@@ -234,7 +237,7 @@ class Authenticator:
     async def _load(self) -> None:
         began_at = self._now_s()
         try:
-            tokens, requires_token = await asyncio.to_thread(self._read)
+            tokens, requires_token, self._own_users = await asyncio.to_thread(self._read)
             revoked = set(self.revoked())
             self._tokens = [token for token in tokens if token.id not in revoked]
             self._requires_token = requires_token or self._always_requires_token
@@ -248,13 +251,13 @@ class Authenticator:
         self._loaded = True
         self._loaded_at = began_at
 
-    def _read(self) -> tuple[Sequence[Token], bool]:
-        """Return the access tokens, and whether authentication is required.
+    def _read(self) -> tuple[Sequence[Token], bool, frozenset[int] | None]:
+        """Return the access tokens, whether authentication is required, and who gets in if it is not.
 
-        The two values must be read in this order. If the very first token is created between the reads, this order
-        refuses a request instead of wrongly allowing it.
+        The first two values must be read in this order. If the very first token is created between the reads, this
+        order refuses a request instead of wrongly allowing it.
         """
-        return self._source.tokens(), self._source.requires_token()
+        return self._source.tokens(), self._source.requires_token(), local_users.own_users()
 
     def why_invalid(self, access: Access) -> ShoalError | None:
         """Return an error if the cached tokens no longer give `access`, and otherwise None.

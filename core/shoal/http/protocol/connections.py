@@ -24,7 +24,7 @@ from shoal import errors
 from shoal.base.portable.sockets import limit_unsent_bytes, tcp_counts
 from shoal.base.timeouts import LOWEST_BYTES_PER_S
 from shoal.base.transports import abort
-from shoal.http.protocol import event_source, problems
+from shoal.http.protocol import event_source, local_users, problems
 from shoal.system.aiohttp_private import Handler, RawRequestMessage, RequestLoop
 
 _LINGER_S: Final = 1.0
@@ -205,6 +205,8 @@ class Connection(RequestLoop):
 
     async def start(self) -> None:
         """Serve the connection's requests. Afterwards, a client that does not read the rest must not keep it open."""
+        # Every request of the connection is served in this task, or in one that inherits its context.
+        local_users.CLIENT.set(local_users.Client(self.sockname, self.peername))
         try:
             await super().start()
         finally:
