@@ -123,6 +123,23 @@ async def test_a_variable_that_is_left_over_moves_no_output(node, silent):
     assert (await defined(node, "outputs/out"))["url"].endswith("/other")
 
 
+@pytest.mark.parametrize("template", ["{topic}", "{2}-{3}", "{data.id}", "{1}/{name}"])
+async def test_a_template_that_lets_publishers_choose_the_stream_needs_a_yes(node, silent, template):
+    await shoal(node, f"input set home mqtt://{silent} --topic '#' --stream-template '{{name}}/{template}'")
+    await shoal(node, f"input set home --stream-template 'home-{template}'")
+    for line in ("home", f"home mqtt://{silent} --topic a --replace", f"new mqtt://{silent} --topic a"):
+        said = await shoal(node, f"input set {line} --stream-template '{template}'", 1)
+        assert "can write to any stream" in said
+        assert "pass --yes" in said
+    inputs = (await node.call("GET", "/v1/inputs")).json["inputs"]
+    assert [each["stream_template"] for each in inputs] == [f"home-{template}"]
+    await shoal(node, f"input set home --stream-template '{template}' --yes")
+    # The owner has agreed to this template.
+    await shoal(node, "input set home --gather 1s")
+    await shoal(node, f"input set home mqtt://{silent} --topic a --replace --stream-template '{template}'")
+    assert (await defined(node, "inputs/home"))["stream_template"] == template
+
+
 async def test_a_new_limit_keeps_the_targets_the_times_and_the_incidents_of_an_alarm(node):
     async with webhook() as phone:
         await shoal(node, f"{WARM} --remind 1d --notify {phone.url}")

@@ -7,6 +7,15 @@ from msgspec.structs import asdict
 from shoal.features.connectors.definitions import Definition, InputDefinition, option_with_list
 
 
+def lets_publishers_choose(stream_template: str | None) -> bool:
+    """Return whether a message decides how its stream's id begins, so that it can reach the streams of others."""
+    return (
+        stream_template is not None
+        and stream_template.startswith("{")
+        and not stream_template.startswith("{name}")
+    )
+
+
 def warnings_about(definition: Definition) -> list[str]:
     """Return a warning for each wildcard of the wrong kind. These characters are legal in topics and stream ids."""
     if isinstance(definition, InputDefinition):

@@ -9,6 +9,7 @@ import asyncio
 import os
 import re
 from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
@@ -17,7 +18,7 @@ from click.core import ParameterSource
 
 from shoal.base.amounts import format_duration
 from shoal.errors import NotFound
-from shoal.features.connectors.advice import warnings_about
+from shoal.features.connectors.advice import lets_publishers_choose, warnings_about
 from shoal.features.connectors.definitions import (
     DEFINITIONS,
     DISCOVERED,
@@ -59,9 +60,8 @@ _COUNTS: Final = {"input": ("skipped", "lost"), "output": ("lag", "parked", "los
 
 _name = click.argument("name", metavar="NAME", type=NAME)
 _address = click.argument("address", metavar="[URL]", required=False, envvar=URL_VARIABLE)
-_yes = click.option(
-    "--yes", is_flag=True, help=f"Do not ask if {URL_VARIABLE} moves NAME to another address."
-)
+_yes = partial(click.option, "--yes", is_flag=True)
+_MOVES: Final = f"{URL_VARIABLE} moves NAME to another address"
 
 
 @click.group("input")
@@ -142,7 +142,7 @@ def output() -> None:
     help="Let messages wait up to this time, such as 1s, to share a write to the card. Default: off.",
 )
 @change_options("exclude")
-@_yes
+@_yes(help=f"Do not ask if the stream template lets publishers choose any stream, or if {_MOVES}.")
 @target_options
 def set_input(target: Target, name: str, **options: Any) -> None:
     """Create the input NAME, or change the options that you name.
@@ -185,7 +185,7 @@ def set_input(target: Target, name: str, **options: Any) -> None:
     help="Let retention remove unsent and parked events that have waited this long, such as 90d. Default: no limit.",
 )
 @change_options("stream")
-@_yes
+@_yes(help=f"Do not ask if {_MOVES}.")
 @target_options
 def set_output(target: Target, name: str, **options: Any) -> None:
     """Create the output NAME, or change the options that you name.
@@ -232,6 +232,8 @@ def _set(
     definition = _definition(kind, {"url": url, **change.applied_to(stored)})
     if former is not None and (change.given or change.unset):
         warn_and_ask([*_moves_by_variable(kind, former, url)], f"Move {name}?", yes=yes)
+    if isinstance(definition, InputDefinition):
+        warn_and_ask([*_opens_streams(target, name, definition)], f"Set {name} anyway?", yes=yes)
     with change.explaining(stored):
         made = _use(kind, target, lambda connectors: connectors.set(name, definition))
     print_result(made, f"{name}: {_describe(made)}", as_json=as_json)
@@ -285,6 +287,18 @@ def _moves_by_variable(kind: Kind, former: Input | Output, url: str) -> Iterator
         yield one_line(
             f"{URL_VARIABLE} would move {former.name} from {former.url} to {hide_secrets(url)}. "
             "To keep the address, unset that variable"
+        )
+
+
+def _opens_streams(target: Target, name: str, definition: InputDefinition) -> Iterator[str]:
+    """Yield a warning if the stream template lets publishers choose any stream, unless the input has it already."""
+    template = definition.stream_template
+    if lets_publishers_choose(template) and template != getattr(
+        _find("input", target, name), "stream_template", None
+    ):
+        yield one_line(
+            f"the stream template {template} does not begin with fixed text, so whoever can publish to the broker can "
+            f"write to any stream that fits it, also to those of your programs. {{name}}/{template} prevents that"
         )
 
 
