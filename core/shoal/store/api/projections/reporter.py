@@ -79,7 +79,8 @@ class Reporter:
             if not self._has_warned:
                 self._has_warned = True
                 log.warning(
-                    "nobody watches projection %r, so `shoal status` will not report it if it stalls: %s",
+                    "nobody watches projection %r, so `shoal status` will not report it if it stalls, "
+                    "and retention will not wait for it: %s",
                     self._name,
                     escape_controls(str(error)),
                 )
