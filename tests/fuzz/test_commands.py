@@ -57,7 +57,7 @@ from shoal.model.machine.commands import (
 )
 from shoal.model.machine.removed_positions import Removed
 from shoal.model.time.corrections import Correction
-from shoal.security.tokens import ROLES, Token
+from shoal.security.tokens import StoredRole, Token
 from shoal.types import (
     ArchivingPolicy,
     Condition,
@@ -84,7 +84,7 @@ events = st.builds(
     tags=st.none() | st.lists(texts, max_size=3),
 )
 names = st.lists(texts, max_size=3).map(tuple)
-tokens = st.builds(Token, texts, texts, st.sampled_from(ROLES), texts, names, u53)
+tokens = st.builds(Token, texts, texts, st.sampled_from(get_args(StoredRole)), texts, names, u53)
 queries = st.builds(Query, st.lists(st.builds(QueryItem, names, names), max_size=3).map(tuple))
 kinds = st.sampled_from(get_args(SubscriptionType))
 beginnings = st.sampled_from(["beginning", "end"]) | u53

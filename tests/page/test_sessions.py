@@ -155,5 +155,13 @@ def test_an_admin_makes_a_token_that_a_tablet_remembers_until_it_is_revoked(
     revoke(1)
     expect(tablet.get_by_text("no longer accepts this session")).to_be_visible()
     assert reader not in str(page.context.storage_state())
+    press(page, "Create a token")
+    page.get_by_role("dialog").get_by_label("Role").select_option("consume")
+    page.get_by_role("button", name="Create", exact=True).click()
+    expect(page.get_by_role("cell", name="consume")).to_be_visible()
+    with page.context.new_page() as tab:
+        remember(tab, page.get_by_label("New token").input_value())
+        expect(tab.get_by_text("Role: consume")).to_be_visible()
+        expect(tab.get_by_text("An admin can connect an MQTT broker")).to_be_visible()
     revoke(0)
     expect(page.get_by_role("alert")).to_contain_text("last admin")

@@ -58,9 +58,9 @@ def shown(token: Token) -> ShownToken:
     )
 
 
-def made_by(tokens: Sequence[Token], token_id: str) -> list[ShownToken]:
+def made_by(tokens: Sequence[Token], token_id: str) -> list[Token]:
     """Return the tokens that the token with this id has created."""
-    return [shown(token) for token in tokens if token.created_by == token_id]
+    return [token for token in tokens if token.created_by == token_id]
 
 
 def revocable(tokens: Sequence[Token], token_id: str) -> Token:

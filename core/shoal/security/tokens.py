@@ -1,10 +1,10 @@
-"""Access tokens: who may read, append or administer, kept as SHA-256 hashes in `data_dir/tokens.json`.
+"""Access tokens: who may read, consume, append or administer, kept as SHA-256 hashes in `data_dir/tokens.json`.
 
 A token's text is shown once, at creation, and is never stored. Its 256 random bits cannot be guessed, so a plain
 SHA-256 is enough. The server rereads the file when it changes, so `shoal tokens` needs no running server and no
 restart. The nodes of a cluster synchronise their token files (shoal.cluster.token_sync).
 
-Each role includes the ones before it: `read` < `append` < `admin`.
+Each role includes the ones before it: `read` < `consume` < `append` < `admin`.
 """
 
 # A member of a cluster keeps a `TokenRecord` beside the file, so that a *merge* with the cluster's tokens can tell what
@@ -26,7 +26,7 @@ import secrets
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple, get_args
 
 import msgspec
 
@@ -39,9 +39,12 @@ from shoal.system.node_files import SECRET_TOKENS_FILE, TOKENS_FILE
 from shoal.system.ownership import reason_of, remedy
 from shoal.system.text_files import read_text
 
-Role = Literal["read", "append", "admin"]
+Role = Literal["read", "consume", "append", "admin"]
+StoredRole = Literal["read-only", "read", "append", "admin"]
+"""A role as files and log entries spell it. Their `read` is the role `consume`, which had that name up to 0.10.0."""
 
-ROLES: Final[tuple[Role, ...]] = ("read", "append", "admin")
+ROLES: Final[tuple[Role, ...]] = get_args(Role)
+_STORED_ROLES: Final[tuple[StoredRole, ...]] = get_args(StoredRole)
 _PREFIX: Final = "shoal_"
 _RANDOM_BYTES: Final = 32
 _FORMAT: Final = 1
@@ -57,11 +60,16 @@ class Token(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     id: str
     sha256: str
-    role: Role
+    stored_role: StoredRole = msgspec.field(name="role")
     name: str = ""
     streams: tuple[str, ...] = ()
     created_us: int = 0
     created_by: str | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def role(self) -> Role:
+        """What the token permits."""
+        return ROLES[_STORED_ROLES.index(self.stored_role)]
 
     def grants(self, role: Role) -> bool:
         """Return whether this token's role includes `role`."""
@@ -83,7 +91,8 @@ def make_token(
 ) -> tuple[str, Token]:
     """Create a token. Returns its text, which is shown once, and the record to store."""
     text = _PREFIX + random_bytes(_RANDOM_BYTES).hex()
-    return text, Token(token_id(text), _digest(text), role, name, tuple(streams), created_us)
+    stored_role = _STORED_ROLES[ROLES.index(role)]
+    return text, Token(token_id(text), _digest(text), stored_role, name, tuple(streams), created_us)
 
 
 def token_id(text: str) -> str:

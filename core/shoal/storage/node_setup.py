@@ -59,6 +59,12 @@ def read_setup(config: Config, installation: Installation) -> Setup:
     return setup_of(config, installation, *(found[-1] if found else (None, Configuration())))
 
 
+def read_level(data_dir: Path) -> int | None:
+    """Return the feature level of a node, whether it runs or not, or None if none can be read. Blocks."""
+    found = [*_in_journal(data_dir)] or [*_in_catalogue(data_dir)]
+    return found[-1][1].feature_level if found else None
+
+
 def _in_journal(data_dir: Path) -> Iterator[tuple[Identity, Configuration]]:
     for path in sorted(data_dir.glob(f"journal/*{SUFFIX}"), reverse=True):
         with suppress(OSError, SegmentError):  # The caller reports the damage.

@@ -19,13 +19,13 @@ USES: list[tuple[str, str, Any, str]] = [
     ("GET", "", None, "read"),
     ("PATCH", "", {"max_retries": 1}, "append"),
     ("DELETE", "", None, "append"),
-    ("POST", "/pull", {}, "read"),
-    ("GET", "/events", None, "read"),
-    ("POST", "/ack", {"leases": ["a"]}, "read"),
-    ("POST", "/nack", {"leases": ["a"]}, "read"),
-    ("POST", "/extend", {"leases": ["a"]}, "read"),
-    ("POST", "/attend", {"consumer": "c"}, "read"),
-    ("POST", "/leave", {"consumer": "c"}, "read"),
+    ("POST", "/pull", {}, "consume"),
+    ("GET", "/events", None, "consume"),
+    ("POST", "/ack", {"leases": ["a"]}, "consume"),
+    ("POST", "/nack", {"leases": ["a"]}, "consume"),
+    ("POST", "/extend", {"leases": ["a"]}, "consume"),
+    ("POST", "/attend", {"consumer": "c"}, "consume"),
+    ("POST", "/leave", {"consumer": "c"}, "consume"),
     ("GET", "/parked", None, "read"),
     ("POST", "/parked/replay", None, "append"),
     ("POST", "/parked/skip", None, "append"),
@@ -34,7 +34,7 @@ USES: list[tuple[str, str, Any, str]] = [
     ("POST", "/wait", {"position": 1}, "read"),
 ]
 """Every route of an existing subscription, and the role that it requires."""
-RANK = {"read": 1, "append": 2, "admin": 3}
+RANK = {"read": 1, "consume": 2, "append": 3, "admin": 4}
 FOREIGN = [
     stored("foreign", "stream", "secret"),
     stored("foreign", "all", None),
@@ -66,7 +66,7 @@ class Guarded:
 
 @pytest_asyncio.fixture
 async def guarded(tmp_path: Path) -> AsyncIterator[Guarded]:
-    texts = {role: await add(tmp_path, role) for role in ("read", "append", "admin")}
+    texts = {role: await add(tmp_path, role) for role in RANK}
     texts["pub"] = await add(tmp_path, "append", ["pub-*", "log"])
     async with subscription_node(tmp_path) as served:
         served.subscriptions.stored["own"] = stored("own", "stream", "pub-1")
@@ -92,10 +92,10 @@ async def test_each_route_requires_its_role(guarded: Guarded) -> None:
         ("PUT", "/own", {"type": "all"}, "append"),
         *((method, f"/own{below}", body, role) for method, below, body, role in USES),
     ]
-    for role in ("read", "append", "admin"):
+    for role, rank in RANK.items():
         for method, path, body, needed in everything:
             reply = await guarded.call(role, method, path, body)
-            assert (reply.status == 403) is (RANK[role] < RANK[needed]), (role, method, path, reply)
+            assert (reply.status == 403) is (rank < RANK[needed]), (role, method, path, reply)
             assert reply.status == 403 or reply.status < 300 or path == "/own/events", reply
 
 

@@ -52,7 +52,7 @@ CALLS: list[tuple[str, str, object, str | None]] = [
     ("GET", "/readyz", None, None),
     ("GET", "/openapi.json", None, None),
 ]
-RANK = {None: 0, "read": 1, "append": 2, "admin": 3}
+RANK = {None: 0, "read": 1, "consume": 2, "append": 3, "admin": 4}
 
 
 async def replace_all(data_dir: Path) -> None:

@@ -232,7 +232,7 @@ async def test_a_token_for_some_streams_pulls_from_no_other_subscription_with_a_
 ) -> None:
     node = (await cluster.grow(1)).http
     admin = bearer(await add(cluster.directory / "n1", "admin"))
-    text = await add(cluster.directory / "n1", "read", ["pub"])
+    text = await add(cluster.directory / "n1", "consume", ["pub"])
     assert (await node.call("PUT", ONE, PUBLIC, headers=admin)).status == 201
     assert (await node.append("secret", 1, headers=admin)).status == 201
     reader, writer = await asyncio.open_connection(*node.address)
@@ -256,7 +256,7 @@ async def test_a_waiting_pull_reads_only_the_subscription_that_was_checked(
     leader = await cluster.grow(1)
     node, memory = leader.http, known(leader)
     admin = bearer(await add(cluster.directory / "n1", "admin"))
-    text = await add(cluster.directory / "n1", "read", ["pub"])
+    text = await add(cluster.directory / "n1", "consume", ["pub"])
     await node.call("PUT", ONE, PUBLIC, headers=admin)
     await node.call("PUT", "/v1/subscriptions/t", ALL, headers=admin)
     await node.append("secret", 1, headers=admin)

@@ -181,7 +181,7 @@ async def test_the_rights_of_a_token_are_forwarded_and_clients_cannot_forge_them
     assert (await node.call("POST", f"{ONE}/pull", pull, headers=key)).code == "forbidden"
     assert (await node.call("POST", f"{ONE}/pull", pull, headers={**key, **forged})).code == "forbidden"
     assert (await node.call("POST", f"{ONE}/pull", pull, headers=forged)).code == "unauthorized"
-    reader = bearer(await add(cluster.directory / "n2", "read"))
+    reader = bearer(await add(cluster.directory / "n2", "consume"))
     assert (await node.call("POST", f"{ONE}/pull", pull, headers=reader)).status == 200
 
 

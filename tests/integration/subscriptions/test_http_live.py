@@ -109,7 +109,7 @@ async def test_a_server_that_closes_ends_the_wait_at_once(served: Served) -> Non
 
 async def test_a_token_that_is_revoked_ends_the_wait_soon(tmp_path: Path) -> None:
     await add(tmp_path, "admin")
-    text = await add(tmp_path, "read")
+    text = await add(tmp_path, "consume")
     async with subscription_node(tmp_path) as served:
         call = asyncio.create_task(served.http.call("POST", f"{ONE}/pull", WAITING, headers=bearer(text)))
         await asyncio.wait_for(served.subscriptions.pulling.wait(), 5)
@@ -230,7 +230,7 @@ async def test_a_push_ends_soon_after_its_token_is_revoked(
 ) -> None:
     monkeypatch.setattr(auth, "WATCH_S", 0.05)
     await add(tmp_path, "admin")
-    text = await add(tmp_path, "read")
+    text = await add(tmp_path, "consume")
     async with subscription_node(tmp_path, {"http.heartbeat_ms": 600_000}) as served:
         async with pushed(served, headers=bearer(text)) as response:
             await revoke(tmp_path, text)

@@ -32,6 +32,17 @@ def test_a_token_is_kept_as_its_hash_alone(tmp_path: Path) -> None:
     )
 
 
+def test_the_stored_word_read_is_the_role_consume(tmp_path: Path) -> None:
+    file = TokenFile(tmp_path)
+    file.add("consume")
+    file.add("read")
+    assert [each["role"] for each in json.loads(file.path.read_text())["tokens"]] == ["read", "read-only"]
+    assert [(each.role, each.grants("consume")) for each in file.tokens()] == [
+        ("consume", True),
+        ("read", False),
+    ]
+
+
 def test_only_its_owner_reads_the_file(tmp_path: Path) -> None:
     file = TokenFile(tmp_path / "made")
     file.add("read")

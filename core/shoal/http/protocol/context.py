@@ -363,6 +363,11 @@ class Context:
             return False
         return True
 
+    @property
+    def level(self) -> int:
+        """The feature level that is in force, as far as this node knows."""
+        return self.node.feature_level.status().confirmed
+
     def event_ids(self, *, in_thread: bool) -> EventIds:
         """Return an event id generator. A worker thread gets its own, because `ids` is safe only on the event loop."""
         if not in_thread:

@@ -105,7 +105,8 @@ def tokens() -> None:
     "--role",
     type=_ROLES,
     required=True,
-    help="What the token permits; each role includes the roles listed before it.",
+    help="What the token permits; each role includes the roles listed before it. A token that reads changes nothing. "
+    "One that consumes also takes and acknowledges the events of subscriptions.",
 )
 @click.option("--name", default="", metavar="TEXT", help="A label that `shoal tokens list` shows.")
 @click.option(
@@ -132,6 +133,8 @@ def create(
 
     This node accepts it at once, and the other nodes of its cluster as soon as they receive it.
     """
+    if role == "read":
+        _check_level(role, target, data_dir)
     if target is not None:
         from shoal_host.admin.token_client import create_token
 
@@ -240,7 +243,7 @@ def revoke(token_id: str, *, patience_s: float, target: Target | None, data_dir:
             "that was the last token: all requests are refused until you create another"
             + _how_to_open(file, shared=shared)
         )
-    made = made_by(file.tokens(), token.id)
+    made = [shown(each) for each in made_by(file.tokens(), token.id)]
     print_result(asdict(shown(token)) | {"made": to_builtins(made)}, f"revoked {token.id}", as_json=as_json)
     _name_made(made)
     sys.stdout.flush()
@@ -253,6 +256,22 @@ def _file_in(data_dir: Path) -> TokenFile:
     # The directory of `shoal up --nodes` only contains those of its nodes, and no node would read tokens from it.
     refuse_cluster(data_dir)
     return TokenFile(data_dir)
+
+
+def _check_level(role: Role, target: Target | None, data_dir: Path) -> None:
+    """Raise InvalidRequest if a release that may still run on the data does not have this role."""
+    from shoal.model.machine.token_levels import require_available
+
+    if target is not None:
+        from shoal_host.admin.token_client import feature_level
+
+        require_available(role, feature_level(target))
+        return
+    from shoal.storage.node_setup import read_level
+
+    # New data begins at the latest level.
+    if (level := read_level(data_dir)) is not None:
+        require_available(role, level)
 
 
 def _check_total_size(file: TokenFile, token: Token) -> None:
@@ -275,7 +294,7 @@ def _check_total_size(file: TokenFile, token: Token) -> None:
 def _how_to_open(file: TokenFile, *, shared: bool) -> str:
     if shared:
         return ""
-    return f". To let every program on this machine do everything without a token, remove {file.path}"
+    return f". To let your own programs on this machine do everything without a token, remove {file.path}"
 
 
 def _warn_first_token(first: Token, *, asks: bool) -> None:

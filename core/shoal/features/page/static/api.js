@@ -1,6 +1,6 @@
 // Calls the HTTP API with this tab's token.
 
-const ROLES = ["read", "append", "admin"];
+const ROLES = ["read", "consume", "append", "admin"];
 const TIMEOUT_MS = 60_000;
 /** The key of a token that outlasts its tab. Behind a proxy, several nodes may share an origin. */
 export const REMEMBERED = `token ${location.pathname}`;

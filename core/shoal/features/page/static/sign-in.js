@@ -27,8 +27,10 @@ function tokenForm(accepted) {
 			throw new Error("That is not a token. Copy it again, without the text around it.");
 		session.token = token.trim();
 		const access = await get("v1/access");
-		if (remember && access.role !== "read")
-			throw new Error("Only a token with the role read can be remembered. Enter such a token, or clear the box.");
+		if (remember && !["read", "consume"].includes(access.role))
+			throw new Error(
+				"Only a token with the role read or consume can be remembered. Enter such a token, or clear the box.",
+			);
 		if (remember) localStorage.setItem(REMEMBERED, session.token);
 		accepted(access);
 		sessionStorage.setItem("token", session.token);

@@ -12,6 +12,7 @@ from msgspec import Meta
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Response, RouteTable
+from shoal.model.machine.token_levels import role_name
 from shoal.observe.recent_log import LogLine
 from shoal.observe.wear import Wear
 from shoal.security.certificate_summary import CertificateSummary
@@ -69,7 +70,7 @@ async def access(call: Call, query: NoQuery) -> web.StreamResponse:
     token = call.access.token
     if token is None:
         return call.respond(Rights("admin", (), None))
-    return call.respond(Rights(token.role, token.streams, token.name or None))
+    return call.respond(Rights(role_name(token.role, call.context.level), token.streams, token.name or None))
 
 
 @ROUTES.add(

@@ -169,7 +169,7 @@ def _number(call: Call, header: str) -> int | None:
 @ROUTES.add(
     "POST",
     f"{_ONE}/pull",
-    "read",
+    "consume",
     "Pull events",
     Response("The delivered events, possibly none", bodies.DeliveredEvents),
     Body(bodies.SentPull, max_bytes=FREE_BYTES),
@@ -255,7 +255,7 @@ async def _respond_with_leases(call: Call, events: list[Delivered]) -> web.Strea
 @ROUTES.add(
     "GET",
     f"{_ONE}/events",
-    "read",
+    "consume",
     "Receive events live, with `Accept: text/event-stream`",
     Response("Server-sent events, each with a lease", str, (negotiation.SSE,)),
     problems=(NotFound, AlreadyExists),
@@ -281,7 +281,7 @@ async def push(call: Call, query: bodies.Push) -> web.StreamResponse:
 @ROUTES.add(
     "POST",
     f"{_ONE}/ack",
-    "read",
+    "consume",
     "Acknowledge events",
     _SETTLED,
     Body(bodies.Acks),
@@ -311,7 +311,7 @@ async def _acked(call: Call, sent: bodies.Acks) -> int:
 @ROUTES.add(
     "POST",
     f"{_ONE}/nack",
-    "read",
+    "consume",
     "Retry, park or skip events",
     Response("The events are queued for a retry, parked or skipped", Checkpoint),
     Body(bodies.SentNack),
@@ -331,7 +331,7 @@ async def nack(call: Call, query: NoQuery) -> web.StreamResponse:
 @ROUTES.add(
     "POST",
     f"{_ONE}/extend",
-    "read",
+    "consume",
     "Extend the time to process events",
     Response("Each lease is valid for another `ack_timeout_ms` from now", Checkpoint),
     Body(bodies.SentExtension),
@@ -347,7 +347,7 @@ async def extend(call: Call, query: NoQuery) -> web.StreamResponse:
 @ROUTES.add(
     "POST",
     f"{_ONE}/attend",
-    "read",
+    "consume",
     "Hold a connection open, so that the server notices at once if the consumer exits",
     Response("The connection stayed open for `wait_ms`", Attended),
     Body(bodies.SentKeepAlive, max_bytes=FREE_BYTES),
@@ -377,7 +377,7 @@ async def keep_alive(call: Call, query: NoQuery) -> web.StreamResponse:
 @ROUTES.add(
     "POST",
     f"{_ONE}/leave",
-    "read",
+    "consume",
     "Release all events that a consumer has not acknowledged",
     Response("The events will be delivered again"),
     Body(bodies.SentLeave),

@@ -8,6 +8,7 @@ import { button, card, heading, notice, stack, table, text, time, warning } from
 
 const ROLES = [
 	["read", "read: see events and charts"],
+	["consume", "consume: also take the events of subscriptions"],
 	["append", "append: also store events"],
 	["admin", "admin: everything"],
 ];
