@@ -31,13 +31,14 @@ from shoal.base.portable.files import NO_FOLLOW, open_file
 from shoal.config import Config
 from shoal.errors import InvalidRequest
 from shoal.firmware.device import LeftOutToken, Restored
+from shoal.model.machine.token_levels import listed
 from shoal.node.backups.restore import changing, restore
 from shoal.node.backups.sealed import Sealed
 from shoal.node.backups.secret_rows import read_documents, write_documents
 from shoal.node.backups.secrets import Documents, Secrets, missing_secrets, with_secrets
 from shoal.node.backups.token_histories import note_histories
 from shoal.security.own_authority import adopt_authority
-from shoal.security.token_rules import shown, without_those_of_boards
+from shoal.security.token_rules import without_those_of_boards
 from shoal.security.tokens import Token, TokenFile
 from shoal.storage.backups.protection import needs_token
 from shoal.storage.backups.selection import open_files
@@ -136,6 +137,7 @@ class Replacement:
         # This tells the owner which secrets could not be restored.
         set_again: list[str] = []
         with changing(self._layout, self._node, Dependencies()) as engine:
+            level = engine.file_level
             for name, store in engine.stores.items():
                 restored = read_documents(store.db.connection, sessions=True)
                 former_documents = former.stores.get(name, {})
@@ -160,11 +162,12 @@ class Replacement:
                     set_again += self._without_authority
             added, doubtful = _add_tokens(tokens_dir, sealed.current, is_own=is_own, is_related=is_related)
             set_again += (f"the token {each.id} {each.name}, unless you have revoked it" for each in doubtful)
-            left_out = _left_out(tokens_dir, carried, _REVOKED_HERE if is_own else _REVOKED_THERE)
+            left_out = _left_out(tokens_dir, carried, _REVOKED_HERE if is_own else _REVOKED_THERE, level)
         elif self._backup_history not in token_histories:
             set_again[:0] = [_NO_TOKENS, *self._without_authority]
         node = self._node
-        return Restored(node.node_id, node.cluster_id, "", [*map(shown, added)], set_again, left_out)
+        tokens = [listed(each, level) for each in added]
+        return Restored(node.node_id, node.cluster_id, "", tokens, set_again, left_out)
 
 
 def _add_tokens(
@@ -191,13 +194,15 @@ def _add_tokens(
     return added, [each for each in lacking if each not in added]
 
 
-def _left_out(directory: Path, carried: Sequence[Secrets], doubt: str) -> list[LeftOutToken]:
+def _left_out(directory: Path, carried: Sequence[Secrets], doubt: str, level: int) -> list[LeftOutToken]:
     """Return each carried token that the node lacks in the end, whichever rule has kept it out."""
     tokens = {token.id: token for each in reversed(carried) for token in each.tokens}
     of_users = without_those_of_boards([*tokens.values()])
     present_ids = {each.id for each in TokenFile(directory).tokens()}
     return [
-        LeftOutToken(**msgspec.structs.asdict(shown(each)), reason=doubt if each in of_users else _OF_BOARD)
+        LeftOutToken(
+            **msgspec.structs.asdict(listed(each, level)), reason=doubt if each in of_users else _OF_BOARD
+        )
         for each in tokens.values()
         if each.id not in present_ids
     ]
