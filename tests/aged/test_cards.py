@@ -45,7 +45,7 @@ def test_an_old_copy_from_before_a_replacement_is_put_back(cluster):
     cluster.add(cluster.new_board("board-5"))
     lead(cluster, "board-5")
     cluster.remove("board-4")
-    token = cluster.create_token(board)
+    token = cluster.create_token(board, "consume")
     cluster.shoal(f"tokens revoke {token['id']} --data-dir {board.data}")
     cluster.note_revoked(token)
     cluster.write_much()

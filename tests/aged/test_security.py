@@ -74,7 +74,7 @@ def test_a_wiped_node_that_kept_its_token_file_brings_no_revoked_token_back(clus
     (founder.card / "log").unlink()
     cluster.add(founder)
     check(cluster)
-    cluster.create_token(founder)
+    cluster.create_token(founder, "consume")
     check(cluster)
 
 
