@@ -93,7 +93,9 @@ async def test_another_user_gets_in_with_a_token_and_no_longer_once_the_file_is_
         assert (await node.call("GET", "/v1/events")).json["head"] == 1
 
 
-async def test_a_client_that_has_left_is_not_taken_for_root(tmp_path: Path) -> None:
+async def test_a_client_that_has_left_is_not_taken_for_root(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     """Linux reports the user id 0 for a closed socket."""
     async with running_node(tmp_path) as node:
         # The node shares this event loop, so it accepts the connection only after the client has closed it.
@@ -104,6 +106,7 @@ async def test_a_client_that_has_left_is_not_taken_for_root(tmp_path: Path) -> N
             return b'shoal_http_answers_total{status="403"} 1' in (await node.call("GET", "/metrics")).body
 
         await eventually(refusals)
+        assert caplog.text.count("let the client wait for the response") == 1
         assert (await node.call("GET", "/v1/events")).json["head"] == 0
         assert b" 201 " in await node.raw(APPEND, until_closed=False)
 

@@ -5,12 +5,15 @@ Such a node serves only those who could read its files anyway: its own user and 
 
 from __future__ import annotations
 
+import logging
 from contextvars import ContextVar
 from typing import Any, Final
 
 from shoal.base.portable.machine import IS_LINUX, user_id
 from shoal.base.portable.socket_owners import id_of_unknown_users, owner_of_peer
 from shoal.errors import Forbidden
+
+_log = logging.getLogger(__name__)
 
 
 class Client:
@@ -30,6 +33,12 @@ class Client:
         if not self._is_known:
             self._user = owner_of_peer(self._own, self._peer)
             self._is_known = True
+            if self._user is None:
+                # This client will never read its refusal.
+                _log.warning(
+                    "refused a request whose client had already closed its connection, so that its user is unknown: "
+                    "let the client wait for the response, or create a token"
+                )
         return self._user
 
 
