@@ -5,9 +5,15 @@ import { button, download } from "../widgets.js";
 
 const VALUES = ["min", "max", "mean", "last", "count"];
 
-// A spreadsheet would evaluate text that starts like a formula.
-const cell = (value) =>
-	typeof value === "string" ? `"${value.replace(/^\s*[=+@-]|^[\t\r]/, "'$&").replaceAll('"', '""')}"` : value;
+// This is the rule of `escape_formulas` in the node's `shoal.base.text`. The apostrophe is also needed inside a cell,
+// because a spreadsheet may split even a quoted cell at a semicolon, tab or line break.
+const BEFORE_FORMULA = /(?:^|(?<=[;\t\r\n]))(?=[ "']*[=+\-@\uff1d\uff0b\uff0d\uff20])|^(?=[\t\r])/g;
+const NUMBER = /^[+-]?\p{Nd}+([.,]\p{Nd}+)*$/u;
+
+/** Escapes `text` so that no spreadsheet treats it as a formula. */
+export const escapeFormulas = (text) => (NUMBER.test(text) ? text : text.replace(BEFORE_FORMULA, "'"));
+
+const cell = (value) => (typeof value === "string" ? `"${escapeFormulas(value).replaceAll('"', '""')}"` : value);
 
 /** Whether a chart failed, is still loading, leaves out streams, or may lack lost events. */
 const isPartial = ({ error, lost, series }) =>
