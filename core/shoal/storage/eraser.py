@@ -24,6 +24,7 @@ from shoal.storage.engine.sweep import Sweep
 from shoal.storage.recovery import remove_tree
 from shoal.storage.tables.database import Database
 from shoal.storage.tables.oversized import placeholder
+from shoal.storage.tables.tombstone_hashes import clear_tombstone_hashes, has_tombstone_hashes
 from shoal.storage.transfer.install import empty
 from shoal.system.node_files import ERASED
 from shoal.types import MAX_VERSION
@@ -51,6 +52,8 @@ class Eraser:
         self._engine = engine
         self._tombstones: dict[str, int] = {}
         """Maps the name of each file that has tombstones to their number, or to MAX_VERSION if it is damaged."""
+        self._has_hashes = False
+        """Whether `begin` has found a tombstone that still has its stream's hash."""
         self._sweeps: dict[Database, Sweep] = {}
         self.erased = Erased()
         self._snapshot_lock = threading.Lock()
@@ -69,8 +72,10 @@ class Eraser:
             self.erased = Erased()
         self.begin()
         stores = {store.db.path.name for store in self._engine.stores.values()}
-        # An erasure is due if a file has more tombstones than at the last one, or if a quarantined file belongs to a
-        # store that has been dropped. A store's file is named after it and the index of the entry that created it.
+        if self._has_hashes:
+            return True
+        # An erasure is also due if a file has more tombstones than at the last one, or if a quarantined file belongs to
+        # a store that has been dropped. A store's file is named after it and the index of the entry that created it.
         set_aside = (path for each in self._quarantines() for path in each.rglob("*-*.db"))
         return any(
             self.erased.tombstones.get(name, 0) < count < MAX_VERSION
@@ -84,9 +89,11 @@ class Eraser:
         """Begin to erase what has been deleted so far."""
         self._sweeps.clear()
         self._tombstones = {}
+        self._has_hashes = False
         for store in self._engine.stores.values():
             try:
                 count = store.db.connection.execute("SELECT count(*) FROM stream WHERE tombstoned").get
+                self._has_hashes |= count > 0 and has_tombstone_hashes(store.db.connection)
             except Exception as error:
                 if not is_corrupt(error):
                     raise
@@ -121,6 +128,8 @@ class Eraser:
                 return "working"  # each commit removes some of them
             if store.deleted_roll_ups:
                 return "working"
+            if has_tombstone_hashes(database.connection):
+                return self._clear_hashes(name, database)
             if database.shrinking and not store.reclaiming:
                 return "working"  # pages that are about to be released need no zeros
             # Zeros in the wrong place would destroy events. A sweep guards against that with SQLite's pointer map,
@@ -132,6 +141,21 @@ class Eraser:
                     return damage
             self._sweeps[database] = Sweep(database, self._engine.settings.vfs)
         return "working" if self._sweeps[database].step() else "blocked"
+
+    def _clear_hashes(self, name: str, database: Database) -> Progress | Damage:
+        if database.connection.in_transaction:  # a full disk has prevented the commit
+            return "blocked"
+        if self.erased.tombstones:
+            # Once the rows are cleared, only the record can tell the next start that the sweep is still due.
+            self._save(Erased(self.erased.index))
+        database.begin()
+        try:
+            if not clear_tombstone_hashes(database.connection):
+                return Damage(name, "misleading", "the head of a stream is not what was stored")
+            database.commit(database.applied_index, database.applied_term)
+        finally:
+            database.rollback()
+        return "working"
 
     def keep_snapshot(self) -> None:
         """Leave the next generation alone from now on, because a Raft snapshot is being received there."""
@@ -172,7 +196,9 @@ class Eraser:
 
     def record(self, index: int) -> None:
         """Durably note that the erasure of everything up to entry `index` has left only the journal to clean."""
-        erased = Erased(index, self._tombstones)
+        self._save(Erased(index, self._tombstones))
+
+    def _save(self, erased: Erased) -> None:
         write_atomically(self._files, self._layout.data_dir / ERASED, msgspec.json.encode(erased))
         self.erased = erased
 

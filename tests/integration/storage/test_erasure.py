@@ -12,18 +12,22 @@ import pytest
 
 from shoal.errors import DatabaseCorrupt, DiskFull
 from shoal.model.machine.commands import DeleteStream, DropStore, Proposal, encode, erases
+from shoal.model.machine.deleted_ids import Deletion
 from shoal.node import erasure
 from shoal.node.node import Dependencies, Node
 from shoal.storage.disk.unused_bytes import UnusedBytes
 from shoal.storage.engine import sweep
 from shoal.storage.engine.damage import Damage
+from shoal.storage.tables import tombstone_hashes
 from shoal.storage.tables.database import Database, open_connection
+from shoal.storage.tables.deletions_db import save_deletion
+from shoal.storage.tables.hash_chain import stream_digest
 from shoal.storage.tables.oversized import placeholder
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.disk.power_cut import PowerCutDisk
 from tests.support.disk.power_cut_images import build_image, images
-from tests.support.erasure import SECRET, erased, fill, holders
+from tests.support.erasure import SECRET, erased, fill, hashes_of, holders, holders_of_bytes
 from tests.support.fixtures.nodes import FailingFiles, commit, events, everything, opened, small
 from tests.support.waiting import containing, eventually
 
@@ -66,6 +70,74 @@ async def test_no_file_keeps_the_data_and_everything_else_stays(tmp_path: Path, 
         assert not node.jobs.erasure.is_pending
         assert await node.store("main").streams.read("kept", count=None) == kept
         assert (await node.verify()).problems == []
+
+
+async def with_a_person(data_dir: Path) -> list[bytes]:
+    """Store a stream that was shortened once, and return its hashes."""
+    async with opened(small(data_dir)) as node:
+        await fill(node, 2)
+        await node.store("main").streams.scavenge("person", keep_versions=4, require_snapshot=False)
+    return await asyncio.to_thread(hashes_of, data_dir)
+
+
+async def test_no_file_keeps_a_hash_of_the_data(tmp_path: Path) -> None:
+    hashes = await with_a_person(tmp_path)
+    assert await asyncio.to_thread(holders_of_bytes, tmp_path, hashes)
+    async with opened(small(tmp_path)) as node:
+        await node.store("main").streams.delete("person", hard=True)
+        await commit(node)
+        store = node.engine.stores["main"]
+        # No later step of the erasure is needed, so a backup that is made now has no hash either.
+        assert not await node._writer.run(lambda: tombstone_hashes.has_tombstone_hashes(store.connection))
+    assert await asyncio.to_thread(holders_of_bytes, tmp_path, hashes) == []
+
+
+async def with_an_earlier_erasure(data_dir: Path, *, is_damaged: bool = False) -> list[bytes]:
+    """Erase a stream completely, and put two of its hashes back where an earlier release could leave them."""
+    last, removed = (await with_a_person(data_dir))[:2]
+    async with opened(small(data_dir)) as node:
+        await erase(node)
+        path = node.engine.path_of("main")
+
+    def put_back() -> None:
+        digest = stream_digest("person", 5 + is_damaged, 6, True, last)
+        with closing(apsw.Connection(str(path))) as connection:
+            number = connection.execute("SELECT id FROM stream WHERE tombstoned").get
+            connection.execute("UPDATE stream SET chain = ?, digest = ? WHERE tombstoned", (last, digest))
+            save_deletion(connection, number, 1, removed, Deletion(0, 0, 0))
+
+    await asyncio.to_thread(put_back)
+    return [last, removed]
+
+
+async def test_the_hashes_of_an_earlier_erasure_are_cleared_once(tmp_path: Path) -> None:
+    hashes = await with_an_earlier_erasure(tmp_path)
+    async with opened(small(tmp_path)) as node:
+        await erased(node)
+        assert (await node.verify()).problems == []
+    assert await asyncio.to_thread(holders_of_bytes, tmp_path, hashes) == []
+    async with opened(small(tmp_path)) as node:
+        assert not node.jobs.erasure.is_pending
+
+
+async def test_the_sweep_is_still_due_after_a_crash_that_follows_the_clearing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await with_an_earlier_erasure(tmp_path)
+    with monkeypatch.context() as stuck:
+        stuck.setattr(sweep.Sweep, "step", lambda _: False)
+        async with opened(small(tmp_path)) as node:
+            await eventually(lambda: node.info()["erasure"][0], containing("a long read"))
+    monkeypatch.setattr(erasure, "GATHER_S", 1_000)
+    async with opened(small(tmp_path)) as node:
+        assert node.jobs.erasure.is_pending
+
+
+async def test_clearing_a_hash_hides_no_damage(tmp_path: Path) -> None:
+    await with_an_earlier_erasure(tmp_path, is_damaged=True)
+    async with opened(small(tmp_path)) as node:
+        (damage,) = await eventually(lambda: node.engine.damage)
+        assert damage.what == "the head of a stream is not what was stored"
 
 
 async def test_files_that_were_set_aside_are_removed_unless_a_row_needs_them(tmp_path: Path) -> None:

@@ -414,10 +414,13 @@ class StoreDb:
         self.flush()
         self.rows_written += 1
         number, chain = self._stream(stream_id, head)
+        if head.tombstoned:  # the hash would confirm a guess of the erased data
+            chain = GENESIS
+            self._streams[stream_id] = number, chain
         digest = stream_digest(stream_id, head.version, head.visible_from, head.tombstoned, chain)
         self.db.connection.execute(
-            "UPDATE stream SET version=?, visible_from=?, tombstoned=?, digest=? WHERE id=?",
-            (head.version, head.visible_from, head.tombstoned, digest, number),
+            "UPDATE stream SET version=?, visible_from=?, tombstoned=?, chain=?, digest=? WHERE id=?",
+            (head.version, head.visible_from, head.tombstoned, chain, digest, number),
         )
         forget_sizes(self.db.connection, number, head.version + 1 if head.tombstoned else head.visible_from)
         return number, chain

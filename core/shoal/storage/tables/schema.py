@@ -166,7 +166,7 @@ STORE_MIGRATIONS: tuple[str, ...] = (
 """The migrations of a store's file.
 
 - A `digest` column covers the other columns of its row (shoal.storage.tables.hash_chain).
-- `stream.chain` is the chain value of the stream's last event.
+- `stream.chain` is the chain value of the stream's last event, or `GENESIS` after a hard delete.
 - `reclaim` lists the deleted streams that still have rows.
 - In `subscription`, `selector` and `options` are JSON, and `settled` and `attempts` are msgpack.
 - `deletion` has a stream's last deleted or removed version and the chain value of that event. It also determines how
