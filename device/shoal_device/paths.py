@@ -30,6 +30,8 @@ class BoardPaths:
         self.backup_key = self.keys / "backup-key"
         self.broker_url = self.system / "broker-url"
         """The URL that the agent last gave to the input of the board's MQTT broker."""
+        self.broker_converted = self.system / "broker-converted"
+        """Exists once the agent has made that input exclude commands, or has found that its owner had changed it."""
         self.saved_time = self.system / "time"
         """The time that init last saved. A board whose clock is not set at boot continues from it."""
         self.update_record = self.system / "updates.json"

@@ -5,8 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
+import subprocess
+import sys
 from contextlib import closing
 from functools import partial
+from pathlib import Path
+from urllib.parse import quote
 
 import pytest
 from msgspec.structs import replace
@@ -16,11 +21,12 @@ from paho.mqtt.publish import single
 from shoal.firmware.provisioning import MQTT_USER, Provisioning, StaticAddress
 from shoal.firmware.status import ServiceStatus
 from shoal_device import broker_input
-from shoal_device.broker_input import KEPT_BYTES, BrokerInput
+from shoal_device.broker_input import ANNOUNCEMENTS, COMMANDS, KEPT_BYTES, BrokerInput
 from shoal_device.init.broker import Broker
 from shoal_device.init.problems import Problems
 from shoal_device.init.settings import save_provisioning
 from shoal_device.logs import append_log
+from tests.support.erasure import holders
 from tests.support.fixtures.firmware import board_paths
 from tests.support.fixtures.http_node import running_node
 from tests.support.servers.mosquitto import PROGRAM, Mosquitto
@@ -28,6 +34,33 @@ from tests.support.waiting import eventually
 
 PASSWORD = "p@ss:w/rd #%41]^"
 BARN = Provisioning("barn", static=StaticAddress("eth0", "127.0.0.1/8"), mqtt_password=PASSWORD)
+SECRET = "correct-horse-7"
+COMMAND_TOPICS = [
+    "cmnd/plug/Backlog",
+    "stat/plug/RESULT",
+    "shellyplus1-a8032ab12345/rpc",
+    "zigbee2mqtt/lock/set",
+    "zigbee2mqtt/lock/set/pin_code",
+    "zigbee2mqtt/house/front door/lock/set",
+    "zigbee2mqtt/house/hall/lock/left/set/pin_code",
+    "zigbee2mqtt/bridge/request/options",
+    "zigbee2mqtt/bridge/request/device/options",
+    "zigbee2mqtt/bridge/response/backup",
+]
+OTHER_TOPICS = [
+    "boiler/set",
+    "shellyplus1-a8032ab12345/events/rpc",
+    "shellyplus1-a8032ab12345/status/switch:0",
+    "stat/plug/POWER",
+    "tele/plug/RESULT",
+    "zigbee2mqtt/bridge/state",
+    "zigbee2mqtt/hall/settee",
+    "zigbee2mqtt/lock",
+    "zigbee2mqtt/lock/get",
+    "zigbee2mqtt/set",
+]
+EARLIER_INPUTS = [{"topics": ["#"]}, {"topics": ["#"], "exclude": [*ANNOUNCEMENTS], "discover": True}]
+INPUT = "/v1/inputs/mqtt-barn"
 STOPPED = {"broker": ServiceStatus(None, 1, "exit code 1")}
 
 
@@ -131,6 +164,73 @@ async def test_the_input_uses_announced_names_and_stores_other_topics_too(broker
             path = f"/v1/overrides?stream=mqtt-barn/zigbee2mqtt/{new}"
             found = await json_when(node, path, lambda found: found["defaults"].get("continues"))
             assert found["defaults"]["continues"] == f"mqtt-barn/zigbee2mqtt/{old}"
+
+
+async def publish_all(broker, node, last):
+    """Publish on all the topics and then on `last`, and return the other topics that have a stream by then."""
+    await json_when(node, INPUT, lambda found: found["status"]["state"] == "running")
+    messages = [(topic, json.dumps({"text": SECRET}), 1, False) for topic in COMMAND_TOPICS]
+    messages += [(topic, json.dumps({"text": last}), 1, False) for topic in (*OTHER_TOPICS, last)]
+    login = {"username": MQTT_USER, "password": PASSWORD}
+    await asyncio.to_thread(publish.multiple, messages, "127.0.0.1", broker.port, auth=login)
+    await json_when(node, f"/v1/streams?prefix=mqtt-barn/{last}", lambda found: found["streams"])
+    listed = (await node.call("GET", "/v1/streams")).json["streams"]
+    topics = [each["stream_id"].removeprefix("mqtt-barn/") for each in listed]
+    return [topic for topic in topics if not topic.startswith("last")]
+
+
+@pytest.mark.slow
+async def test_commands_are_not_stored_and_all_other_topics_are(broker, tmp_path):
+    await asyncio.to_thread(broker.run)
+    async with running_node(tmp_path) as node:
+        await boot(broker.paths, node, BARN)
+        assert await publish_all(broker, node, "last") == OTHER_TOPICS
+    assert holders(tmp_path, SECRET) == []
+
+
+@pytest.mark.slow
+async def test_the_manual_erases_the_commands_that_an_earlier_input_has_stored(broker, tmp_path, capfd):
+    page = Path(__file__).parents[3] / "docs/reference/cards.md"
+    (script,) = re.findall(r"```sh erase_commands\n(.*?)```", page.read_text("utf-8"), re.DOTALL)
+    await asyncio.to_thread(broker.run)
+    async with running_node(tmp_path) as node:
+        url = f"mqtt://{MQTT_USER}:{quote(PASSWORD, safe='')}@127.0.0.1:{broker.port}"
+        await node.call("PUT", INPUT, {"url": url, **EARLIER_INPUTS[1]})
+        assert await publish_all(broker, node, "last-1") == sorted(COMMAND_TOPICS + OTHER_TOPICS)
+        await asyncio.to_thread(broker.paths.broker_url.write_text, url)
+        await boot(broker.paths, node, BARN)
+        assert "`shoal manual reference/cards` says how to erase them" in "".join(capfd.readouterr())
+        environ = {"PATH": f"{Path(sys.executable).parent}:{os.defpath}", "SHOAL_URL": node.url}
+        await asyncio.to_thread(subprocess.run, ["sh", "-ec", script], env=environ, check=True)
+        assert await publish_all(broker, node, "last-2") == OTHER_TOPICS
+        assert (await node.call("GET", INPUT)).json["status"]["lost"] == 0
+    assert holders(tmp_path, SECRET) == []
+
+
+@pytest.mark.parametrize("earlier", EARLIER_INPUTS)
+async def test_an_unchanged_input_is_converted_once_and_again_after_a_restore(broker, tmp_path, earlier):
+    async def exclusions_after_boot():
+        await node.call("PUT", INPUT, {"url": f"mqtt://localhost:{broker.port}", **earlier})
+        await boot(broker.paths, node, BARN)
+        found = (await node.call("GET", INPUT)).json
+        assert found["discover"] == ("discover" in earlier)
+        return found["exclude"]
+
+    before = earlier.get("exclude", [])
+    async with running_node(tmp_path) as node:
+        assert await exclusions_after_boot() == [*before, *COMMANDS]
+        assert await exclusions_after_boot() == before  # the owner wants the commands back
+        await asyncio.to_thread(broker.paths.broker_url.unlink)
+        assert await exclusions_after_boot() == [*before, *COMMANDS]
+
+
+@pytest.mark.parametrize("change", [{"exclude": ["camera/#"]}, {"topics": ["cmnd/#"]}, {"gather_ms": 5}])
+async def test_a_changed_input_is_not_converted(broker, tmp_path, change):
+    changed = EARLIER_INPUTS[1] | change
+    async with running_node(tmp_path) as node:
+        await node.call("PUT", INPUT, {"url": f"mqtt://localhost:{broker.port}", **changed})
+        await boot(broker.paths, node, BARN)
+        assert (await node.call("GET", INPUT)).json.items() >= changed.items()
 
 
 async def test_the_input_follows_the_settings_and_keeps_the_operators_options(broker, tmp_path):
