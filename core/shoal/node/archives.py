@@ -10,7 +10,7 @@ import errno
 import logging
 import os
 import shutil
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -25,9 +25,9 @@ from shoal.errors import InvalidRequest, ShoalError, Unavailable
 from shoal.node.others import Others
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import NO_SPACE
-from shoal.storage.disk.marked import MARKER, NotMounted
+from shoal.storage.disk.marked import MARKER, NotMounted, mounted_device
 from shoal.storage.disk.workers import Worker
-from shoal.store.common.archives import Archived, ArchiveUnavailable
+from shoal.store.common.archives import Archived, ArchiveUnavailable, ErasedStreams
 from shoal.system.ownership import reason_of
 
 CHECK_S: Final = 3.0
@@ -61,7 +61,7 @@ class _Thread:
         return running.result() if running.done() else TimeoutError()
 
 
-class _Why(NamedTuple):
+class Why(NamedTuple):
     """Why a directory cannot be written, and what to do."""
 
     reason: str
@@ -77,7 +77,7 @@ class _Failure(NamedTuple):
 
     stream: tuple[str, str]
     """The name of the store and the id of the stream."""
-    why: _Why
+    why: Why
     at_s: float
 
 
@@ -92,6 +92,8 @@ class _Archive:
         self.checks = _Thread(dependencies.workers("archive-check", 1))
         self.writes = _Thread(dependencies.workers("archive", 1))
         self.failure: _Failure | None = None
+        self.writing: set[asyncio.Future[None]] = set()
+        """Has a future for each call of `write` that has not ended, even if its turn on the thread has yet to come."""
 
 
 class NodeArchives(Job):
@@ -106,7 +108,8 @@ class NodeArchives(Job):
         needed: Callable[[], Iterable[str]],
         backup_dir: Path | None,
     ) -> None:
-        self._archives = {name: _Archive(Path(path).absolute(), dependencies) for name, path in paths.items()}
+        self.paths = {name: Path(path).absolute() for name, path in paths.items()}
+        self._archives = {name: _Archive(path, dependencies) for name, path in self.paths.items()}
         self._loop = asyncio.get_running_loop()
         self._logged: dict[str, str] = {}
         """The problem that was last logged for each archive, so that it is not repeated."""
@@ -136,21 +139,37 @@ class NodeArchives(Job):
                 "that are down or remove them (shoal cluster remove), and try again"
             )
 
+    def names_in_cluster(self) -> list[str]:
+        """Return the names of the archives of this node, and of the other members as far as they are known."""
+        others = self._others().archives().values()
+        return sorted({*self._archives, *(name for names in others for name in names or ())})
+
     async def check(self, name: str) -> None:
         if why := await self._obstacle(name):
             raise self._unavailable(name, why)
 
-    async def _obstacle(self, name: str) -> _Why | None:
+    async def _obstacle(self, name: str) -> Why | None:
         archive = self._archives.get(name)
         if archive is None:
-            return _Why("this node lacks it", f"To add it to the node, {_how_to_add(name)}")
+            return Why("this node lacks it", f"To add it to the node, {_how_to_add(name)}")
         return why_unwritable(
             await archive.checks.run(archive.directory.check, CHECK_S), archive.directory.path
         )
 
     async def write(self, name: str, archived: Archived) -> None:
-        await self.check(name)
-        archive = self._archives[name]
+        if (archive := self._archives.get(name)) is None:
+            await self.check(name)  # this raises the error for an archive that the node lacks
+            return
+        ended = self._loop.create_future()
+        archive.writing.add(ended)
+        try:
+            await self.check(name)
+            await self._write(name, archive, archived)
+        finally:
+            archive.writing.remove(ended)
+            ended.set_result(None)
+
+    async def _write(self, name: str, archive: _Archive, archived: Archived) -> None:
         outcome = await archive.writes.run(partial(archive.directory.write, archived), WRITE_S)
         stream = archived.store, archived.events[0].stream_id
         if why := why_unwritable(outcome, archive.directory.path):
@@ -164,10 +183,29 @@ class NodeArchives(Job):
         if archive.failure is None and self._logged.pop(name, ""):
             _log.info("the archive %r can be written again", name)
 
-    def _unavailable(self, name: str, why: _Why) -> ArchiveUnavailable:
+    async def erase(self, name: str, erased: Callable[[], Awaitable[Sequence[ErasedStreams]]]) -> Why | None:
+        """Remove the erased streams from an archive, or return why that is not possible now."""
+        archive = self._archives[name]
+        path = archive.directory.path
+        if why := why_unwritable(await archive.checks.run(partial(mounted_device, path), CHECK_S), path):
+            return why
+        stores = await erased()
+        if archive.writing:  # one of these writes may have read a stream just before its erasure
+            await asyncio.wait([*archive.writing])
+        if why := why_unwritable(
+            await archive.writes.run(partial(archive.directory.erase, stores), WRITE_S), path
+        ):
+            return why
+        if failure := archive.failure:
+            store, stream_id = failure.stream
+            if any(each.store == store and stream_id in each.stream_ids for each in stores):
+                archive.failure = None  # no later write of that stream could clear it
+        return None
+
+    def _unavailable(self, name: str, why: Why) -> ArchiveUnavailable:
         return ArchiveUnavailable(str(self._logged_finding(name, why)), archive=name)
 
-    def _logged_finding(self, name: str, why: _Why) -> Finding:
+    def _logged_finding(self, name: str, why: Why) -> Finding:
         what = f"The archive {name!r} cannot be written, so its events are not removed: {why.reason}"
         finding = Finding("archive", "warning", what, why.remedy, name)
         if what != self._logged.get(name):
@@ -214,6 +252,15 @@ def _how_to_add(name: str) -> str:
     )
 
 
+def how_to_remove(name: str) -> str:
+    """Say how to take an archive out of the node's settings."""
+    return fitting(
+        f"start the node without the archive {name!r}",
+        card="run `shoal device disk --forget`",
+        service=f"take {name} out of SHOAL_ARCHIVES in /etc/shoal/shoald.env, and run `sudo shoal service install`",
+    )
+
+
 def _fail_together(path: Path, other: Path) -> bool:
     """Return whether two directories are the same, or share a disk that is gone, full or read-only."""
     path = path.resolve()
@@ -233,7 +280,7 @@ def _fail_together(path: Path, other: Path) -> bool:
         return path == other or not isinstance(error, PermissionError)
 
 
-def why_unwritable(outcome: object, path: Path, setting: str = "archives") -> _Why | None:
+def why_unwritable(outcome: object, path: Path, setting: str = "archives") -> Why | None:
     """Describe why an archive job failed, and what to do. The text omits stream names, as any client may see it."""
     sandbox = fitting("", service=". If the service lacks access, run `sudo shoal service install` again")
     match outcome:
@@ -272,4 +319,4 @@ def why_unwritable(outcome: object, path: Path, setting: str = "archives") -> _W
             "Free some space on the USB disk" if outcome.errno in NO_SPACE else "Plug the USB disk in again"
         )
         remedy = fitting(remedy, card=f"{step}, or approve another with `shoal device disk`")
-    return _Why(f"{path} {why}", remedy)
+    return Why(f"{path} {why}", remedy)

@@ -60,8 +60,9 @@ class _Postponed(Exception):
 class Erasure(Job):
     """Runs the rounds of erasure of one node.
 
-    `flush` passes all decided entries to the writer. `discard_copies` removes the summaries and any unfinished copy of
-    the databases. `may_finish` tells whether `close` first completes what is pending.
+    `flush` passes all decided entries to the writer. `applied` is called when the databases have a round's deletes.
+    `discard_copies` removes the summaries and any unfinished copy of the databases. `may_finish` tells whether `close`
+    first completes what is pending.
     """
 
     def __init__(
@@ -77,6 +78,7 @@ class Erasure(Job):
         flush: Callable[[], None],
         has_databases: Callable[[], bool],
         may_finish: Callable[[], bool],
+        applied: Callable[[], Awaitable[None]],
         discard_copies: Callable[[], Awaitable[None]],
         release_reserve: Callable[[], None],
         damaged: Callable[[Damage], None],
@@ -92,6 +94,7 @@ class Erasure(Job):
         self._flush = flush
         self._has_databases = has_databases
         self._may_finish = may_finish
+        self._applied = applied
         # The *summaries* are the cached values of time series, which may include those of deleted events.
         self._discard_copies = discard_copies
         self._release_reserve = release_reserve
@@ -218,6 +221,7 @@ class Erasure(Job):
             if journal.erasing_index <= through:
                 index = journal.erasing_index
         if self._has_databases():
+            await self._applied()
             await self._clean_databases()
         await self._discard_copies()
         self._require_sound()

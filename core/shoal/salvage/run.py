@@ -43,6 +43,7 @@ from shoal.salvage.backups.earlier import SCRATCH, EarlierFolders
 from shoal.salvage.backups.given import Given, open_backups
 from shoal.salvage.backups.rows import recognise, stand_in
 from shoal.salvage.directory import DamagedDirectory, DamagedStore
+from shoal.salvage.histories import histories_of
 from shoal.salvage.losses import listed
 from shoal.salvage.report import Report, StoreReport
 from shoal.salvage.small_files import carry_files, carry_tokens
@@ -58,6 +59,7 @@ from shoal.storage.journal.segment import Identity
 from shoal.storage.node_setup import setup_of
 from shoal.storage.recovery import new_identity, remove_tree
 from shoal.storage.tables.database import Database, with_origins
+from shoal.storage.tables.former_histories import former_histories, merged, with_former_histories
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.schema import (
     CATALOG_MIGRATIONS,
@@ -69,7 +71,7 @@ from shoal.storage.tables.schema import (
     TOKENS,
 )
 from shoal.storage.transfer.backup_file import BackupFile
-from shoal.storage.transfer.chunk_format import TransferState
+from shoal.storage.transfer.chunk_format import CATALOG_STORE, TransferState
 from shoal.storage.verify import Verification, verify_file
 from shoal.system.durable import write_durably
 from shoal.system.node_files import LOCK_FILE, SALVAGE_REPORT
@@ -291,6 +293,13 @@ def _fill(
         }
         meta |= with_origins(directory.catalog or {}, backup_origins | {history: index - 1})
         meta[RESTORED_FROM] = history
+    # The backups stand in for a lost catalogue.
+    backed_up = (
+        former_histories(each.meta(CATALOG_STORE), is_replacement=False)
+        for each in backups
+        if each.same_history and directory.catalog is None
+    )
+    meta |= with_former_histories(history or "", merged(histories_of(directory, stores), *backed_up))
     if report.tokens == "kept" and directory.shared_tokens.index:
         meta[TOKENS] = encode_shared(directory.shared_tokens)
     _seal(layout.directory(FIRST_GENERATION) / CATALOG, identity, state, dependencies, meta, rows)

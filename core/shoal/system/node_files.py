@@ -34,6 +34,8 @@ RESERVE_FILE: Final = _declare("reserve", "history", "rebuild")
 """Blocks that are given to deletes when the disk is full."""
 ERASED: Final = _declare("ERASED", "history", "rebuild")
 """How far hard deletes have been erased."""
+ERASED_ARCHIVES_FILE: Final = _declare("erased-archives.json", "history", "rebuild")
+"""How far hard deletes have been erased in each archive."""
 PROGRESS_FILE: Final = _declare("verification.progress", "history", "rebuild")
 """How far the background verification has come."""
 GROWTH_FILE: Final = _declare("growth.history", "history", "rebuild")

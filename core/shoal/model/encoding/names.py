@@ -17,6 +17,11 @@ PRIVATE_PREFIX = "$\0"
 
 Clients cannot use such ids, because every release refuses a NUL character in a client's ids.
 """
+ERASURE_PREFIX = f"{PRIVATE_PREFIX}erasure/"
+"""With a stream's id, the id of an empty snapshot which says that the stream's erasure includes the archives.
+
+The erasures of earlier releases have none, because those promised to leave the archives alone.
+"""
 DEVICE_REPORTS = frozenset(
     f"device.{name}"
     for name in (

@@ -19,13 +19,18 @@ class NotMounted(OSError):
         return f"the directory has no file {MARKER}, so its disk is probably not mounted"
 
 
-def marked_device(path: Path) -> int:
-    """Return the id of the device that holds a marked directory. Raises OSError unless it is mounted and writable."""
+def mounted_device(path: Path) -> int:
+    """Return the id of the device that holds a marked directory. Raises OSError unless it is mounted."""
     try:
-        device = (path / MARKER).stat().st_dev
+        return (path / MARKER).stat().st_dev
     except FileNotFoundError:
         path.stat()
         raise NotMounted from None
+
+
+def marked_device(path: Path) -> int:
+    """Do as `mounted_device` does, but also raise OSError unless the directory is writable."""
+    device = mounted_device(path)
     if not os.access(path, os.W_OK):
         number = errno.EROFS if is_read_only(path) else errno.EACCES
         raise OSError(number, os.strerror(number))

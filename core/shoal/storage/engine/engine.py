@@ -44,6 +44,7 @@ from shoal.storage.engine.sql_view import SqlView, fetch_one
 from shoal.storage.engine.store_db import RECLAIM_ROWS, StoreDb
 from shoal.storage.journal.segment import Identity, Record
 from shoal.storage.tables.database import STEP_PAGES, Database, ended_by, with_origins
+from shoal.storage.tables.former_histories import with_ended_histories
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.oversized import ROW_BYTES, without_oversized
 from shoal.storage.tables.related_index import has_backlog, index_older
@@ -562,7 +563,8 @@ class Engine:
         later = msgspec.msgpack.decode(configuration, type=Configuration)
         # If this configuration begins another history, as after a restore, record the old one as an origin.
         if not self.is_new and (ended := ended_by(later, meta, self.identity.cluster_id, index - 1)):
-            self.catalog.put_meta(**with_origins(meta, ended))
+            former = with_ended_histories(meta, later, self.identity.cluster_id, self.created.items())
+            self.catalog.put_meta(**with_origins(meta, ended), **former)
         self.catalog.put_meta(configuration=configuration, configuration_index=index)
 
     def databases(self) -> list[Database]:

@@ -25,6 +25,11 @@ def shared_through(meta: Mapping[str, Any], store: StoreKey, history: str) -> in
     return _decoded(meta).get(store, {}).get(history)
 
 
+def descent_in(meta: Mapping[str, Any]) -> dict[StoreKey, list[str]]:
+    """Return the histories from which each store was restored, whether as a replacement or as a copy."""
+    return {store: [*shared] for store, shared in _decoded(meta).items()}
+
+
 def with_descent(
     meta: Mapping[str, Any], positions: Mapping[StoreKey, int], histories: Mapping[int, str]
 ) -> dict[str, bytes]:

@@ -31,6 +31,7 @@ from typing import Any, Final, Literal
 import apsw
 import msgspec
 
+from shoal.model.encoding.names import ERASURE_PREFIX
 from shoal.model.machine import clock_periods
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.storage.tables import deletions_db, related_index, time_index
@@ -418,8 +419,10 @@ class StoreVerifier:
     def _snapshots(self) -> Scan:
         def check(row: Sequence[Any]) -> int:
             stream_id, version, _, data, *_, digest = row
-            # Whether a store has this document depends on its clock, and would only puzzle the reader.
-            self._found.snapshots += stream_id != clock_periods.DOCUMENT_ID
+            # These documents come with an unset clock and with erasures, and would only puzzle the reader.
+            self._found.snapshots += not str(stream_id).startswith(
+                (clock_periods.DOCUMENT_ID, ERASURE_PREFIX)
+            )
             if row_digest(row[:-1]) != digest:
                 # The key of a snapshot may itself be altered, and then a read returns it under that key.
                 effect = Effect("altered", snapshot=(str(stream_id), int(version)))

@@ -1,4 +1,4 @@
-"""The files in an archive directory: their names, and how they are written durably. Every call blocks.
+"""The files in an archive directory: their names, and how they are written and erased. Every call blocks.
 
 A file's path is `STORE-HISTORY/STREAM-HASH/MILLION/FIRST-LAST-LIFE-WRITER-NUMBER.jsonl.lz4`. Names are short and use
 only lower-case letters, digits, `_` and `-`, so they are valid and distinct on FAT, exFAT and SMB shares too.
@@ -15,17 +15,18 @@ import errno
 import os
 import re
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from itertools import count
 from pathlib import Path
+from stat import S_ISDIR
 from typing import Final, NamedTuple
 
 from shoal.base.portable.files import drop_cached
 from shoal.storage.disk.files import Files, sync_file
-from shoal.storage.disk.marked import NotMounted, marked_device
-from shoal.store.common.archives import Archived
+from shoal.storage.disk.marked import NotMounted, marked_device, mounted_device
+from shoal.store.common.archives import Archived, ErasedStreams
 from shoal.store.transfer.export_file import DamagedFile, Header, Reader, Writer
 from shoal.system.ownership import if_supported
 from shoal.types import Event
@@ -59,6 +60,11 @@ class ArchiveFile(NamedTuple):
 def readable_name(name: str) -> str:
     """Simplify a store or stream name for use in a folder name. Different names may give the same result."""
     return re.sub(r"[^a-z0-9_]+", "-", name.lower())[:40].strip("-") or "_"
+
+
+def store_folder(store: str, history: str) -> str:
+    """Return the name of the folder that holds what a store has archived during one history."""
+    return f"{readable_name(store)}-{history}"
 
 
 def stream_folder(stream_id: str) -> str:
@@ -120,7 +126,7 @@ class ArchiveDirectory:
         stream_id = events[0].stream_id
         first = events[0].version
         last = events[-1].version
-        stream = self.path / f"{readable_name(store)}-{history}" / stream_folder(stream_id)
+        stream = self.path / store_folder(store, history) / stream_folder(stream_id)
         folder = stream / f"{first // _VERSIONS_PER_FOLDER:04d}"
         self._files.mkdir(folder)
         # Remove what interrupted writes have left. If another node is writing such a file right now, its write fails
@@ -155,6 +161,41 @@ class ArchiveDirectory:
             # The new file has all events of this one.
             if first <= each.first and each.last <= last:
                 self._remove(each.path)
+
+    def erase(self, stores: Iterable[ErasedStreams]) -> None:
+        """Durably remove the folders of erased streams. Raises OSError.
+
+        This needs no free space, and succeeds on a read-only disk that has none of the folders.
+        """
+        device = mounted_device(self.path)
+        for store, histories, stream_ids in stores:
+            erased = set(map(stream_folder, stream_ids))
+            for history in histories:
+                self._erase_in(self.path / store_folder(store, history), erased)
+        # If the disk was unmounted or exchanged meanwhile, its folders only seemed to be gone.
+        if mounted_device(self.path) != device:
+            raise NotMounted
+
+    def _erase_in(self, folder: Path, erased: set[str]) -> None:
+        try:
+            names = self._files.names(folder)
+        except FileNotFoundError:
+            return
+        for name in sorted(erased.intersection(names)):
+            self._remove_tree(folder / name)
+        # Sync even if nothing was found, because an interrupted attempt may have removed it without a sync.
+        with if_supported():
+            self._files.sync_dir(folder)
+
+    def _remove_tree(self, path: Path) -> None:
+        """Remove a folder, which another node may be removing too. Symbolic links are not followed."""
+        with suppress(FileNotFoundError):
+            if not S_ISDIR(path.lstat().st_mode):
+                self._files.unlink(path)
+                return
+            for name in self._files.names(path):
+                self._remove_tree(path / name)
+            self._files.rmdir(path)
 
     def _small_predecessor(self, own: Sequence[ArchiveFile], stream_id: str, first: int) -> list[Event]:
         """Return earlier archived events that can be merged into a new archive file that starts at `first`.

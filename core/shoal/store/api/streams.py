@@ -384,8 +384,8 @@ class Streams(Protocol):
 
         After a soft delete (the default), the stream can be appended to again, and its versions continue. The ids of
         its events are refused for 30 days. After a `hard` delete, the stream id can never be used again, even if
-        the stream did not exist, and every node erases the stream's data, metadata and snapshots from its files in the
-        background.
+        the stream did not exist, and every node erases the stream's data, metadata and snapshots from its files and its
+        archives in the background.
 
         A soft delete waits up to 2.5 seconds for the subscriptions and outputs that still need the events, and then
         raises EventsNeeded. A parked event causes that error at once. The call does not wait for projections, for

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
 from typing import NamedTuple, Protocol
 
 from shoal.base.findings import Finding
@@ -23,6 +24,14 @@ class Archived(NamedTuple):
     history: str
     recreated_from: int
     events: list[Event]
+
+
+class ErasedStreams(NamedTuple):
+    """The erased streams of one store, and all history ids under which that store may have archived them."""
+
+    store: str
+    histories: Sequence[str]
+    stream_ids: Collection[str]
 
 
 class Archives(Protocol):
