@@ -45,6 +45,7 @@ from shoal.storage.backups.selection import open_files
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.generation import layout_of
 from shoal.storage.journal.segment import Identity
+from shoal.storage.tables.former_histories import Histories, former_histories, merged, with_former_histories
 from shoal.system.durable import write_durably
 from shoal.system.node_files import KEPT_FILES
 from shoal.system.ownership import make_directory_like
@@ -87,6 +88,7 @@ class Former(NamedTuple):
     histories: tuple[str, ...]
     stores: Mapping[str, Documents]
     origins: Mapping[str, int] | None = None
+    store_histories: Histories | None = None
 
 
 class Replacement:
@@ -138,6 +140,14 @@ class Replacement:
         set_again: list[str] = []
         with changing(self._layout, self._node, Dependencies()) as engine:
             level = engine.file_level
+            if (
+                is_related
+            ):  # What the former node has archived since the backup's history belongs to these stores too.
+                own = former_histories(engine.catalog.meta, is_replacement=True)
+                engine.catalog.begin()
+                engine.catalog.put_meta(
+                    **with_former_histories(self._backup_history, merged(own, former.store_histories or {}))
+                )
             for name, store in engine.stores.items():
                 restored = read_documents(store.db.connection, sessions=True)
                 former_documents = former.stores.get(name, {})

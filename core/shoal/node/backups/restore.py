@@ -47,6 +47,7 @@ from shoal.storage.journal.segment_files import DISK_FULL
 from shoal.storage.recovery import Lock, new_identity
 from shoal.storage.tables.database import with_origins
 from shoal.storage.tables.descent import with_descent
+from shoal.storage.tables.former_histories import former_histories, merged, with_former_histories
 from shoal.storage.tables.schema import RESTORED_FROM
 from shoal.storage.transfer.backup_file import BackupFile, require_chain
 from shoal.storage.transfer.chunk_format import ChunkReader, Manifest, TransferState
@@ -177,6 +178,12 @@ def import_backups(
         engine.replay(_records(rounds, histories, progress), state.configuration.feature_level)
         engine.catalog.begin()
         head = backups[-1].head
+        # Only a replacement takes over the original's folders in archives.
+        former = merged(
+            former_histories(engine.catalog.meta, is_replacement=True),
+            {key: [histories[key[1]]] for key in engine.created.items() if key[1] in histories},
+        )
+        engine.catalog.put_meta(**with_former_histories(head.history, former if is_replacement else {}))
         # An origin is a history from which the data descends, with the last entry that it has of that history. The
         # backup's own history now becomes one too.
         origins = with_origins(engine.catalog.meta, head.origins | {head.history: engine.applied_index})

@@ -20,6 +20,7 @@ from shoal.node.backups.replacement import Former
 from shoal.node.backups.secrets import Document
 from shoal.raft.history import history_id
 from shoal.salvage.directory import DamagedDirectory, DamagedStore
+from shoal.salvage.histories import histories_of
 from shoal.salvage.logged import commands_of
 from shoal.salvage.sources import open_source
 from shoal.salvage.sqlite_pages import Found, open_database
@@ -56,6 +57,7 @@ def former_node(config: Config) -> Former:
     """Return the secrets that can be read in a node whose data is about to be replaced."""
     try:
         directory = DamagedDirectory(config, open_source)
+        found = directory.stores()
         # A `Document` takes a row's version, data and metadata. The rows are sorted by version, so that the latest
         # version of each document replaces the earlier ones.
         stores = {
@@ -63,7 +65,7 @@ def former_node(config: Config) -> Former:
                 row[0].removeprefix(PRIVATE_PREFIX): Document(row[1], row[3], row[5])
                 for row in sorted(rows_with_secrets(directory, store), key=lambda row: row[1])
             }
-            for store in directory.stores()
+            for store in found
         }
     except StorageError:  # This may be why the node is restored. The restore lists each secret that it lacks.
         return Former((), {})
@@ -71,4 +73,5 @@ def former_node(config: Config) -> Former:
     # The node's history id and its origins (the histories from which it descends) tell the restore whether the backup
     # is related to this node. The 0 asks for the id of the whole log, instead of that of one store.
     histories = (history_id(directory.configuration, identity.cluster_id, 0),) if identity else ()
-    return Former(histories, stores, origins_in(directory.catalog) if directory.catalog else None)
+    origins = origins_in(directory.catalog) if directory.catalog else None
+    return Former(histories, stores, origins, histories_of(directory, found))
