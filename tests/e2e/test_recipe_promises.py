@@ -218,7 +218,7 @@ def test_no_file_and_no_export_has_an_erased_address(recipe, tmp_path):
 
 
 def test_what_an_erasure_leaves_cannot_be_computed_from_the_address(recipe, store):
-    """The tag stays, and so does a hash of the data. Either would confirm a guess that could reproduce it."""
+    """The tag stays, and would confirm a guess that could reproduce it."""
     site = recipe("register")
 
     def claim(person):
@@ -227,10 +227,9 @@ def test_what_an_erasure_leaves_cannot_be_computed_from_the_address(recipe, stor
         store.streams.delete(person, hard=True)
         return event
 
-    first, second = claim("person-1"), claim("person-2")
+    first = claim("person-1")
     site.SECRET = b"the secret of somebody who guesses"
-    guessed = claim("person-3")
-    assert first.data_raw != second.data_raw
+    guessed = claim("person-2")
     assert not set(first.tags) & set(guessed.tags)
 
 
