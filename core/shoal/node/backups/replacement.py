@@ -140,9 +140,8 @@ class Replacement:
         set_again: list[str] = []
         with changing(self._layout, self._node, Dependencies()) as engine:
             level = engine.file_level
-            if (
-                is_related
-            ):  # What the former node has archived since the backup's history belongs to these stores too.
+            # The folders in which the former node has archived since the backup belong to these stores too.
+            if is_related:
                 own = former_histories(engine.catalog.meta, is_replacement=True)
                 engine.catalog.begin()
                 engine.catalog.put_meta(
