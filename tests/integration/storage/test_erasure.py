@@ -80,7 +80,8 @@ async def with_a_person(data_dir: Path) -> list[bytes]:
     return await asyncio.to_thread(hashes_of, data_dir)
 
 
-async def test_no_file_keeps_a_hash_of_the_data(tmp_path: Path) -> None:
+async def test_no_file_keeps_a_hash_of_the_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(erasure, "GATHER_S", 1_000)
     hashes = await with_a_person(tmp_path)
     assert await asyncio.to_thread(holders_of_bytes, tmp_path, hashes)
     async with opened(small(tmp_path)) as node:
