@@ -324,7 +324,8 @@ async def test_the_command_names_the_archives_before_it_asks(tmp_path: Path, mon
         declined = await asyncio.to_thread(CliRunner().invoke, main, line, input="n\n")
         scripted = await asyncio.to_thread(CliRunner().invoke, main, [*line, "--yes"])
     named = [
-        f"warning: this also deletes all events of s from the archive '{name}'" for name in ("nas", "usb")
+        f"warning: this also deletes what the store has of s in the archive '{name}'"
+        for name in ("nas", "usb")
     ]
     assert (declined.exit_code, declined.output.splitlines()[:2]) == (1, named)
     assert declined.output.splitlines()[2].startswith("Delete s permanently?")
