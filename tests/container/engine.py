@@ -89,6 +89,7 @@ class Engine:
             printf '[global]\\nno-index = true\\nfind-links = /wheels\\n' >../base/etc/pip.conf
             tar -c -C '{BUILD}/debian' . -C '{BUILD}' wheels -C "$PWD/../base" etc/pip.conf usr/local/bin/python |
                 podman import --change ENV=PATH=/usr/local/bin:/usr/sbin:/usr/bin - python:3.14-slim-bookworm
+            podman tag python:3.14-slim-bookworm python:3.11-slim-bookworm  # for the previous release
         """)
 
     @contextmanager

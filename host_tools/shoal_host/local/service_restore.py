@@ -121,6 +121,7 @@ class ServiceRestore:
                 note(
                     f"the backup's node accepted line protocol over plain HTTP, so {SETTINGS} now allows that too"
                 )
+
     def _close_if_without_tokens(self) -> bool:
         """Return whether the node has no tokens. If so, give it an empty file of tokens, which admits nobody."""
         file = TokenFile(self.data_dir)
