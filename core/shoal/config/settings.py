@@ -137,10 +137,6 @@ class HttpConfig(msgspec.Struct, frozen=True):
         Literal["certificate", "cluster", "auto"],
         "certificate for HTTPS: http.tls_cert, the cluster's in tls_dir, or one that the node signs itself",
     ] = "certificate"
-    plain_line_protocol: Annotated[
-        bool,
-        "whether a node with HTTPS accepts line protocol over plain HTTP, with a token of the role append",
-    ] = False
     allowed_hosts: Annotated[
         tuple[str, ...],
         "further host names, without a port, that requests may use when the node runs without access tokens",
@@ -152,6 +148,10 @@ class HttpConfig(msgspec.Struct, frozen=True):
     tls_cert: Annotated[Path | None, "certificate chain for HTTPS (PEM)"] = None
     tls_key: Annotated[Path | None, "private key of http.tls_cert (PEM)"] = None
     page: Annotated[bool, "whether the web page is served at /"] = True
+    plain_line_protocol: Annotated[
+        bool,
+        "whether a node with HTTPS accepts line protocol over plain HTTP, with a token of the role append",
+    ] = False
 
 
 class DiscoveryConfig(msgspec.Struct, frozen=True):

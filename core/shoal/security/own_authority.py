@@ -44,7 +44,7 @@ class Issued(msgspec.Struct, frozen=True):
 def read_authority(directory: Path) -> OwnAuthority | None:
     """Return the authority in `directory`, if there is one."""
     found = _read(directory)
-    return found and found.authority
+    return found.authority if found else None
 
 
 def adopt_authority(directory: Path, authority: OwnAuthority) -> None:

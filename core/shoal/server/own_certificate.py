@@ -11,7 +11,7 @@ from shoal.base.address import is_loopback, split_address
 from shoal.config import Config
 from shoal.errors import ConfigError
 from shoal.http.tls import load_certificate
-from shoal.peers.addresses import machine_hosts
+from shoal.peers.addresses import ipv6_addresses, machine_hosts
 from shoal.security.host_names import is_host_name
 from shoal.security.own_authority import Issued, provide_certificate
 from shoal.system.node_files import OWN_CERTIFICATE_FILE
@@ -28,7 +28,9 @@ def hosts_for(config: Config) -> tuple[str, ...]:
             hosts += [] if (ip := ip_address(host.partition("%")[0])).is_unspecified else [str(ip)]
         except ValueError:
             hosts += filter(is_host_name, [host])
-    return tuple(dict.fromkeys((*hosts, *machine_hosts())))
+    # A browser that is given the host name may choose any of these, which must not change the printed fingerprint.
+    of_ipv6 = ipv6_addresses() if split_address(config.listen)[0] == "::" else ()
+    return tuple(dict.fromkeys((*hosts, *machine_hosts(), *of_ipv6)))
 
 
 class OwnCertificate:
@@ -52,11 +54,7 @@ class OwnCertificate:
         return self._issued.certificate.encode()
 
     async def context_for(self, address: str) -> ssl.SSLContext:
-        """Return the context for a client that has connected to `address`, which is one of this machine's.
-
-        Waiting for such a client covers a new address at once, and leaves out the many that nobody uses, such as those
-        of containers, or the temporary ones of IPv6.
-        """
+        """Return the context for a client that has connected to `address`, which is one of this machine's."""
         # A local user could otherwise cause millions of renewals, one for each loopback address.
         if address not in self._issued.hosts and not is_loopback(address):
             async with self._lock:

@@ -68,6 +68,14 @@ async def test_the_certificate_follows_the_addresses_under_one_authority(tmp_pat
     assert (await start()).pem == certificate.pem == shown, "each change repeats the warning of browsers"
 
 
+async def test_a_node_that_listens_on_ipv6_has_those_addresses_from_the_start(start, monkeypatch):
+    monkeypatch.setattr("shoal.server.own_certificate.ipv6_addresses", lambda: ["fe80::7"])
+    certificate = await start(listen="[::]:4589")
+    printed = certificate.pem
+    await certificate.context_for("fe80::7")
+    assert certificate.pem == printed
+
+
 @pytest.mark.slow
 async def test_the_former_addresses_give_way_to_new_ones(tmp_path, start, addresses):
     certificate = await start()

@@ -30,7 +30,12 @@ async def fill(admin: HttpNode) -> str:
     """Give the store one of everything, and orders that are parked, leased and waiting. Return the lease."""
     orders = [
         {"event_type": "t", "data": {"n": 1}, "event_id": name, "metadata": metadata}
-        for name, metadata in (("first", {}), ("second", {"causation_id": "first"}), ("third", {}))
+        for name, metadata in (
+            ("first", {}),
+            ("second", {"causation_id": "first"}),
+            ("third", {}),
+            ("fourth", {}),
+        )
     ]
     for method, path, body in (
         ("PUT", "inputs/it", {"url": f"mqtt://127.0.0.1:{free_port()}", "topics": ["a"]}),
@@ -58,6 +63,7 @@ async def call_every_route(node: HttpNode, lease: str) -> dict[tuple[str, str], 
     """Send each route a request that it would carry out, and return the statuses."""
     bodies = {
         "/query": {"items": [{}]},
+        "/subscriptions/{name}/pull": {"count": 1},  # This leaves an event for the live route.
         "/export/beginnings": {"streams": [{"stream_id": "orders", "version": 1, "through": 3}]},
         "/subscriptions/{name}/wait": {"position": 3, "wait_ms": 1, "stream_id": "other"},
         **{f"/subscriptions/{{name}}/{verb}": {"leases": [lease]} for verb in ("ack", "nack", "extend")},

@@ -86,6 +86,7 @@ SAMPLES: dict[str, tuple[str, str, Any]] = {
     "http.heartbeat_ms": ("300", "300", 300),
     "http.allowed_hosts": ('["board.lan"]', "board.lan", ("board.lan",)),
     "http.page": ("false", "false", False),
+    "http.plain_line_protocol": ("true", "true", True),
     "http.allowed_origins": ('["https://a.example"]', "https://a.example", ("https://a.example",)),
     "http.max_stores": ("2", "2", 2),
     "http.tls": ('"cluster"', "cluster", "cluster"),

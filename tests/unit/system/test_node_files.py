@@ -33,4 +33,5 @@ def test_only_the_named_part_is_set_aside_and_nothing_is_replaced(tmp_path: Path
 
 def test_tokens_and_clocks_outlast_a_restore() -> None:
     tokens = {"tokens.json", "tokens-shared.json", "token-histories.json"}
-    assert set(KEPT_FILES) == {*tokens, "steady-clock.json", "time.json"}
+    https = {"https-authority.json", "https.pem", "https-ca.pem"}
+    assert set(KEPT_FILES) == {*tokens, *https, "steady-clock.json", "time.json"}
