@@ -67,7 +67,7 @@ async def call_every_route(node: HttpNode, lease: str) -> dict[tuple[str, str], 
         "/export/beginnings": {"streams": [{"stream_id": "orders", "version": 1, "through": 3}]},
         "/subscriptions/{name}/wait": {"position": 3, "wait_ms": 1, "stream_id": "other"},
         **{f"/subscriptions/{{name}}/{verb}": {"leases": [lease]} for verb in ("ack", "nack", "extend")},
-        "/subscriptions/{name}/attend": {"consumer": "reader"},
+        "/subscriptions/{name}/attend": {"consumer": "reader", "wait_ms": 1},
         "/subscriptions/{name}/leave": {"consumer": "real"},
     }
     statuses = {}
