@@ -64,6 +64,7 @@ async def test_the_certificate_follows_the_addresses_under_one_authority(tmp_pat
     for new in ("192.0.2.8", "fd00::8"):
         assert await accepts(trusted, certificate, new, at=new)
     shown = certificate.pem
+    assert await accepts(trusted, certificate, "192.0.2.8", at="192.0.2.8")
     assert await accepts(trusted, certificate, "192.0.2.7", at="127.0.0.9")
     assert (await start()).pem == certificate.pem == shown, "each change repeats the warning of browsers"
 

@@ -21,7 +21,7 @@ QUERIES = {
     "/series": "stream=orders&field=n",
     "/related": "causation_id=first",
     "/overrides": "stream=orders",
-    "/subscriptions/{name}/events": "consumer=reader",
+    "/subscriptions/{name}/events": "consumer=real",
 }
 DOCUMENTS = ("subscriptions", "subscription-stats", "subscriptions/it/parked", "streams/orders/snapshots")
 
@@ -63,7 +63,8 @@ async def call_every_route(node: HttpNode, lease: str) -> dict[tuple[str, str], 
     """Send each route a request that it would carry out, and return the statuses."""
     bodies = {
         "/query": {"items": [{}]},
-        "/subscriptions/{name}/pull": {"count": 1},  # This leaves an event for the live route.
+        # This leaves an event for the live route.
+        "/subscriptions/{name}/pull": {"count": 1, "consumer": "real"},
         "/export/beginnings": {"streams": [{"stream_id": "orders", "version": 1, "through": 3}]},
         "/subscriptions/{name}/wait": {"position": 3, "wait_ms": 1, "stream_id": "other"},
         **{f"/subscriptions/{{name}}/{verb}": {"leases": [lease]} for verb in ("ack", "nack", "extend")},
