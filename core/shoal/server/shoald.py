@@ -178,6 +178,8 @@ class Shoald:
         if http.tls != "auto" and http.tls_cert is not None and http.tls_key is not None:
             files = ServedFiles(http.tls_cert, http.tls_key, config.tls_dir)
             self._certificate = await asyncio.to_thread(ServedCertificate, files)
+        if http.tls_cert is not None:
+            self._diagnostics.certificates["https"] = lambda: self._certificate.pem
         peer_connections = PEER_CONNECTIONS if config.mode == "cluster" else 0
         https_connections = 0 if http.tls_cert is None else OPENING_MAX + EXPOSED_CONNECTIONS
         allow_connections(http.max_connections + peer_connections + https_connections, http.max_stores)
@@ -313,7 +315,6 @@ class Shoald:
         if isinstance(self._certificate, ServedCertificate):
             self._watches.append(self._certificate.watch)
             self._supervisor.start("certificate", self._certificate.watch.run)
-        self._diagnostics.certificates["https"] = lambda: self._certificate.pem
         self._exposed = Connections(
             self._service.handle_exposed,
             served=self._trimmer.served,

@@ -213,17 +213,19 @@ async def test_an_output_into_its_own_store_is_reported(server):
 
 
 @pytest.mark.slow
-async def test_tls_and_tokens_are_checked_and_each_mistake_has_a_remedy(server, tmp_path):
+async def test_tls_and_tokens_are_checked_and_each_mistake_has_a_remedy(server, tmp_path, monkeypatch):
+    # The address 127.0.0.2 stands in for another machine.
+    monkeypatch.setattr("shoal.http.https_listener.is_loopback", lambda _: False)
     authority, key = make_ca("test"), make_key()
     ca, own = tmp_path / "ca.pem", tmp_path / "server.pem"
     ca.write_bytes(authority.certificate)
-    own.write_bytes(sign(authority, make_request("n", key, ["127.0.0.1"]), "test", "n") + key)
+    own.write_bytes(sign(authority, make_request("n", key, ["127.0.0.2"]), "test", "n") + key)
     own.chmod(0o600)
     await server.append("a", 1)
     (tmp_path / "data").mkdir()
     token = await tokens.add(tmp_path / "data", "append", ["site/*"])
     async with running_node(
-        tmp_path / "data", {"http.tls_cert": str(own), "http.tls_key": str(own)}
+        tmp_path / "data", {"listen": "127.0.0.2:0", "http.tls_cert": str(own), "http.tls_key": str(own)}
     ) as guarded:
         good = url_of(guarded, token)
         for url, remedy in (

@@ -214,6 +214,10 @@ def _failure(status: int, body: bytes, *, from_shoal: bool) -> Exception:
     detail = (
         error.detail if from_shoal and b'"code"' in body else f"a server or proxy responded with {status}"
     )
+    if error.facts.get("reason") == "plain-http":
+        return WrongSetup(
+            "the target serves HTTPS: check the scheme, which must be shoal+https, and use a new token"
+        )
     if isinstance(error, Unauthorized | Forbidden):
         text = f"the target refused the token ({detail}): set the output again with a token that may append"
         by_stream = from_shoal and isinstance(error, Forbidden)
