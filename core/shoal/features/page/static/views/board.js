@@ -148,7 +148,9 @@ function certificateCards(certificates) {
 	if (!certificates.length)
 		return card(
 			"Certificate",
-			hint("This board has none, so its connections are not encrypted. To serve HTTPS, see `shoal manual operate/security`."),
+			hint(
+				"This board has none, so its connections are not encrypted. To serve HTTPS, see `shoal manual operate/security`.",
+			),
 		);
 	return certificates.map(({ use, subject, issuer, names, not_after, sha256 }) => {
 		const leftS = (Date.parse(not_after) - Date.now()) / 1000;
