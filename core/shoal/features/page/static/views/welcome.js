@@ -102,7 +102,7 @@ function appendCard() {
 		session.token && hint("It asks for your token, unless `SHOAL_TOKEN` is set."),
 		isHttps &&
 			hint(
-				"First name the certificate authority, as in `export SHOAL_CA_FILE=/etc/shoal/https-ca.pem` for a service, or `shoal-ca/ca.pem`.",
+				"For a service, first run `export SHOAL_CA_FILE=/etc/shoal/https-ca.pem`. With `shoal ca`, run `export SHOAL_CA_FILE=shoal-ca/ca.pem`.",
 			),
 	);
 }
