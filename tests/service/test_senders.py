@@ -91,7 +91,7 @@ def test_senders_are_set_up_as_in_the_manual(site):
         0
     ]
     assert write_point(site.pi.address, site.sender) == 403
-    assert "without encryption" in on_board(site, "status || true")
+    assert "without encryption" in on_board(site, "status")
     site.pi.run(commands("guide/connectors.md", "From Telegraf")[1])
     assert "--device-url http://ADDRESS:4589" in on_board(site, "mp provision pump")
     on_board(site, f"mp provision pump --device-url http://{site.pi.address}:4589")

@@ -328,7 +328,7 @@ class Shoald:
         loop = asyncio.get_running_loop()
         http = self._config.http
         # These objects are created after the port is bound, so they are looked up for each connection.
-        protocols = Protocols(lambda: self._connections(), lambda: self._exposed())  # noqa: PLW0108
+        protocols = Protocols(lambda: self._connections(), lambda: self._exposed())  # noqa: PLW0108 - see above
 
         def context_for(address: str) -> Awaitable[ssl.SSLContext]:
             return self._certificate.context_for(address)

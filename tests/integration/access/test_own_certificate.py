@@ -132,6 +132,7 @@ async def test_lost_copies_return_but_a_damaged_authority_is_replaced_only_by_it
         ({"seeds": ["a:1"], "http.tls": "auto"}, {}, "data/https.pem"),
         ({"seeds": ["a:1"], "http.tls": "cluster"}, {}, "data/member/cert.pem"),
         ({"seeds": ["a:1"]}, {}, "None"),
+        ({"seeds": ["a:1"], "http.tls": "auto"}, {"SHOAL_HTTP_TLS": "certificate"}, "None"),
         ({"seeds": ["a:1"]}, {"SHOAL_HTTP_TLS": "cluster"}, "data/member/cert.pem"),
     ],
 )

@@ -234,12 +234,13 @@ async def test_an_erasure_waits_for_a_write_that_has_not_reached_the_disk(
 ) -> None:
     usb = disk(tmp_path / "usb")
     async with opened(with_archives(tmp_path / "data", usb=usb)) as node:
-        archives, reached, may_go_on = node.jobs.archives, asyncio.Event(), asyncio.Event()
+        archives = node.jobs.archives
+        reached, may_continue = asyncio.Event(), asyncio.Event()
         write = archives._write
 
         async def late_write(*arguments) -> None:
             reached.set()
-            await may_go_on.wait()
+            await may_continue.wait()
             await write(*arguments)
 
         monkeypatch.setattr(archives, "_write", late_write)
@@ -247,7 +248,7 @@ async def test_an_erasure_waits_for_a_write_that_has_not_reached_the_disk(
         await reached.wait()
         await node.store("main").streams.delete("s", hard=True)
         await erased(node)
-        may_go_on.set()
+        may_continue.set()
         with suppress(StreamTombstoned):
             await removal
         await erased_everywhere(node)
