@@ -116,11 +116,6 @@ def hazard_named(name: str) -> table.Hazard | None:
     return _by_name((name,), "boolean").known.hazard
 
 
-def is_quantity(name: str) -> bool:
-    """Return whether a number with this name or label is a well-known quantity, such as power."""
-    return _by_name(tuple(name.split(".")), "number").known.rank < table.MEASUREMENT
-
-
 def _unit(key: str, field: LatestField, stream: Surroundings, components: tuple[str, ...]) -> str | None:
     if field.kind != "number":
         return None

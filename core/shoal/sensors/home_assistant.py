@@ -1,13 +1,8 @@
 """Describes the streams that Home Assistant writes, in line protocol or with `mqtt_statestream`."""
 
-# An *entity* is one value that Home Assistant tracks, such as a temperature, and has a stream of its own. A *point* is
-# one line of InfluxDB's line protocol, and becomes one event, such as:
-#
-#     `{"value": 19.5, "device_class_str": "temperature", "friendly_name_str": "Attic"}`
-#
-# The reading is in `value` if it is a number, and in `state` if it is text. Home Assistant appends `_str` to the name
-# of each attribute that is text. A message of `mqtt_statestream` has only the reading, so the entity's name must say
-# what it is.
+# An *entity* is one value that Home Assistant tracks (see `shoal.model.descriptions.entities`). A *point* is one line
+# of InfluxDB's line protocol, and becomes one event. The reading is in `value` if it is a number, and in `state` if it
+# is text. A message of `mqtt_statestream` has only the reading, so the entity's name must say what it is.
 
 from __future__ import annotations
 
@@ -15,16 +10,18 @@ import re
 from contextlib import suppress
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from shoal.errors import DatabaseCorrupt, StreamNotFound, StreamTombstoned
-from shoal.model.descriptions.types import MAX_TITLE, MAX_UNIT, FieldDescription, StreamDescription
+from shoal.model.descriptions.entities import ENTITY, READING, attributes_of, described_number
+from shoal.model.descriptions.types import FieldDescription, StreamDescription
 from shoal.model.series.series import field_name
 from shoal.sensors import well_known as table
 from shoal.sensors.guesses import BARE
-from shoal.sensors.topics import ENTITY, Entity, entity_of, readable
+from shoal.sensors.topics import Entity, entity_of, readable
 from shoal.store.local import LocalStore
 from shoal.types import Event, decode_payload
 
-_CONSUMED: Final = ("energy", "gas", "water", "precipitation", "volume")
 BATTERY_NAME: Final = re.compile(
     r"(?P<device>\w+?)(?:_low)?_batter(?:y|i[aej]?)(?:_plus)?(?:_(?:level|percent|percentage|low|state|status))?"
     r"(?P<number>_\d+)?"
@@ -35,11 +32,6 @@ _TELLING_ENDS: Final = {
     "sensor": [name for name, known in table.NUMBERS.items() if known.label in table.DRIFTING_LABELS],
 }
 """For each domain, the quantities on which alarms depend. No others are guessed: `hot_water` need not be a meter."""
-
-
-def is_counter(state_class: str | None, quantity: str | None) -> bool:
-    """Return whether an entity grows with consumption. Any other total may also fall, as a balance does."""
-    return state_class == "total_increasing" or (state_class == "total" and quantity in _CONSUMED)
 
 
 async def completed(store: LocalStore, said: StreamDescription) -> StreamDescription:
@@ -91,19 +83,8 @@ def _battery_words(entity: Entity, state: object) -> dict[str, str] | None:
 
 
 def _described(event: Event, entity: Entity, point: dict[Any, Any]) -> StreamDescription:
-    # Home Assistant's settings can move an attribute from the fields to the tags, or the class to the measurement.
-    tags = decode_payload(event.metadata_raw, event.metadata_type) if event.metadata_raw else None
-    moved = dict(tags) if isinstance(tags, dict) else {}
-    if event.event_type.startswith(prefix := f"{entity.domain}__"):
-        moved["device_class"] = event.event_type.removeprefix(prefix)
-    elif event.event_type == "%":
-        moved["unit_of_measurement"] = "%"
-
-    def text(attribute: str, most: int) -> str | None:
-        value = point.get(f"{attribute}_str", moved.get(attribute))
-        return " ".join(value.split())[:most] or None if isinstance(value, str) else None
-
-    quantity = text("device_class", MAX_TITLE)
+    attributes = attributes_of(event, entity.domain, point)
+    quantity = attributes.get("device_class") or None
     # A diagnostic field is about the sensor itself. All fields count as such, except the reading, which is set below.
     fields = {field_name((str(key),)): FieldDescription(diagnostic=True) for key in point}
     # A state such as `on` comes with the value 1. That only repeats the state, and so stays a diagnostic.
@@ -115,12 +96,8 @@ def _described(event: Event, entity: Entity, point: dict[Any, Any]) -> StreamDes
             readable(quantity or "state"), None, quantity, diagnostic=False, words=words, on=on, off=off
         )
     else:
-        fields["value"] = FieldDescription(
-            readable(quantity or "value"),
-            text("unit_of_measurement", MAX_UNIT),
-            quantity,
-            diagnostic=False,
-            counter=is_counter(text("state_class", MAX_TITLE), quantity),
+        fields[READING] = replace(
+            described_number(attributes), label=readable(quantity or READING), diagnostic=False
         )
-    title = text("friendly_name", MAX_TITLE) or readable(entity.name)
+    title = attributes.get("friendly_name") or readable(entity.name)
     return StreamDescription(event.stream_id, title, fields=fields)

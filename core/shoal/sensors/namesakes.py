@@ -12,11 +12,11 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from shoal.base.text import shared_length
+from shoal.model.descriptions.entities import ENTITY
 from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.descriptions.types import Override, StreamDescription
 from shoal.sensors.home_assistant import completed
 from shoal.sensors.shown import ShownStream, heading
-from shoal.sensors.topics import ENTITY
 from shoal.store.common.ports import Scope, StreamSearch
 from shoal.store.local import LocalStore
 

@@ -22,6 +22,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict, replace
 
+from shoal.base.amounts import parse_duration
+from shoal.model.descriptions.overrides import rules_of
 from shoal.model.descriptions.types import FieldDescription, FieldOverride, Override, StreamDescription
 from shoal.model.series.series import field_path
 from shoal.sensors import well_known as table
@@ -36,6 +38,7 @@ T = TypeVar("T")
 
 MAX_FIELDS: Final = 24
 """The maximum number of fields for each stream in a list of streams."""
+LOW_BATTERY: Final = "low battery"
 _NOTHING_SAID: Final = FieldDescription()
 _ONLY_DIAGNOSTIC: Final = FieldDescription(diagnostic=True)
 _NOTHING_SET: Final = FieldOverride()
@@ -47,7 +50,9 @@ class ShownField(LatestField, frozen=True, kw_only=True):
     `interval_us` is the median time between the field's recent values, or null if that is not known. `regular` means
     that the values come at a steady pace. Otherwise the sender probably reports only changes. `resting` appears
     if the field has changed to 0, a load or a state, and is not repeated. `unusable_since_us` appears if the sensor
-    has since sent null, a word in place of a number, or a value outside `valid`, and is when `value` ceased to hold.
+    has since sent null, a word in place of a number, or a failed reading, and is when `value` ceased to hold. `failed`
+    appears if the newest reading has failed. `value` is then the last one that has not, or null if there is none.
+    `retained` appears if `value` came from a broker's retained message, so that it may be much older than its time.
     `lossy` appears if readings are missing from a steady pace, as with a radio. `interval_us` is then that pace.
 
     `unit` is null unless it is certain. A lower `rank` comes first. A `diagnostic` is about the sensor itself, and a
@@ -56,8 +61,9 @@ class ShownField(LatestField, frozen=True, kw_only=True):
     `hazard` appears for the state of a detector, and `battery_percent` for the level of a battery.
 
     `silent_after_us` is the longest normal pause between readings, and the field counts as silent from the time
-    `silent_at_us` on. Both are null if any pause is normal. `valid` and `ignore` repeat the overrides, for
-    clients that follow live events.
+    `silent_at_us` on. Both are null if any pause is normal. `valid`, `ignore` and `reports_every` repeat the
+    overrides, for clients that follow live events. For them, `codes` has the numbers that stand for no value,
+    `direction` marks an angle that wraps around, and `resets` is false for a counter that may run backwards.
     """
 
     label: str
@@ -75,6 +81,10 @@ class ShownField(LatestField, frozen=True, kw_only=True):
     ignore: tuple[tuple[int | str, int | str], ...] | UnsetType = UNSET
     hazard: table.Hazard | UnsetType = UNSET
     battery_percent: float | UnsetType = UNSET
+    reports_every: str | UnsetType = UNSET
+    codes: tuple[float, ...] | UnsetType = UNSET
+    direction: bool | UnsetType = UNSET
+    resets: bool | UnsetType = UNSET
 
 
 class ShownStream(LatestStream, frozen=True, kw_only=True):
@@ -237,6 +247,9 @@ def _with_silence(fields: list[ShownField], stream: LatestStream) -> list[ShownF
         drifts = _drifts(each)
         rests = _rests(each) or (not drifts and each.epoch_us == main_rests_since_us)
         field = replace(each, regular=each.regular and not rests, resting=rests or UNSET)
+        if each.reports_every:
+            pace_us = parse_duration(each.reports_every)
+            field = replace(each, interval_us=pace_us, regular=True, resting=UNSET, lossy=UNSET)
         is_live_voltage = _is_measured_voltage(each, stream.stream_id) and not (
             rests or each.resting or each.value == 0
         )
@@ -314,6 +327,9 @@ def _field(
     is_generated = guessed.is_exact and (said.label or "").endswith(f"-{field.field}")
     label = override.label or (label if is_generated else said.label or label)
     percent = _battery_percent(field, known, unit)
+    rules = rules_of(said, override)
+    quantity = rules.quantity(around.stream_id, field.type, field_path(field.field, "field"))
+    warning = LOW_BATTERY if _is_low(field, known, percent, words) else field.failed and "sensor failed"
     return ShownField(
         **asdict(field),
         label=label,
@@ -326,9 +342,13 @@ def _field(
         ignore=override.ignore or UNSET,
         states=states or UNSET,
         alarm_state=alarming or UNSET,
-        warning="low battery" if _is_low(field, known, percent, words) else UNSET,
+        warning=warning or UNSET,
         hazard=known.hazard or _hazard_on_tile(label, states, words) or UNSET,
         battery_percent=UNSET if percent is None else percent,
+        reports_every=override.reports_every or UNSET,
+        codes=(field.kind == "number" and quantity.codes) or UNSET,
+        direction=(field.kind == "number" and quantity.is_direction) or UNSET,
+        resets=UNSET if rules.resets else False,
     )
 
 

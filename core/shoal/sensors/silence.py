@@ -6,14 +6,9 @@ from typing import Final
 
 from msgspec import UNSET
 
+from shoal.model.series.outages import MISSED_PACKETS, MISSED_READINGS, SHORTEST_US
 from shoal.sensors.latest.fields import LatestField
 
-_MISSED_READINGS: Final = 3.5
-"""A field is silent after this many of its usual intervals. One that is known to be lossy gets `_MISSED_PACKETS`."""
-_MISSED_PACKETS: Final = 12.5
-"""A radio that loses 30 % of its packets loses twelve in a row about once in two million readings."""
-# No pause of less than a minute counts as silence, however often the sensor reports.
-SHORTEST_US: Final = 60_000_000
 # This is a day with an hour to spare.
 _DAILY_US: Final = 25 * 3_600_000_000
 
@@ -25,7 +20,7 @@ def silence(field: LatestField, heard_us: int, *, reports_daily: bool) -> tuple[
     as its sensor sends anything, unless its latest value is unusable.
     """
     # A `regular` field arrives at a steady interval. Any other is sent only when it changes.
-    missed_us = int((_MISSED_PACKETS if field.lossy else _MISSED_READINGS) * (field.interval_us or 0))
+    missed_us = int((MISSED_PACKETS if field.lossy else MISSED_READINGS) * (field.interval_us or 0))
     if field.regular:
         pause_us = max(SHORTEST_US, missed_us)
         return pause_us, field.epoch_us + pause_us

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from typing import Final, Literal, NamedTuple
 
+from shoal.model.descriptions.entities import ENTITY
+
 Publisher = Literal["zigbee2mqtt", "tasmota", "shelly1", "shelly2", "home_assistant", "esphome"]
 
 _TASMOTA_END: Final = r"(?P<part>SENSOR|STATE|LWT|RESULT|POWER\d*|INFO\d|STATUS\d*|UPTIME)"
@@ -33,8 +35,6 @@ _SHAPES: Final[tuple[tuple[Publisher, str], ...]] = (
 _PATTERNS: Final = [(publisher, re.compile(rf"(?:^|/){shape}\Z")) for publisher, shape in _SHAPES]
 _SERIES: Final = re.compile(r"[^\\/,=]+(?:,[^\\/,=]+=[^\\,=]+)+")
 """Matches a line protocol series with tags, such as `climate,room=barn`."""
-ENTITY: Final = re.compile(r",domain=(?P<domain>\w+),(?:[^,]+,)*?entity_id=(?P<name>\w+)(?:,|\Z)")
-"""Matches the streams that Home Assistant writes in line protocol."""
 _TAG: Final = re.compile(r"(?<!\\),(\w+)=((?:\\.|[^\\,])*)")
 _OWN_TAGS: Final = (
     "domain",

@@ -14,7 +14,7 @@ NOW_US = 1_800_000_000_000_000
 
 def latest_fields(newest_first: list[tuple[int, str, Any]]) -> list[latest.LatestField]:
     samples = [(kind, Sample(at, -n, 0, at, data)) for n, (at, kind, data) in enumerate(newest_first)]
-    return latest.latest_fields(samples, FieldIndex())
+    return latest.latest_fields(samples, FieldIndex(), latest.Wanted())
 
 
 def events(*data: Any, seconds: tuple[int, ...] = ()) -> list[tuple[int, str, Any]]:

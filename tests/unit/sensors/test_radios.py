@@ -9,7 +9,7 @@ import pytest
 
 from shoal.model.descriptions.types import Override, StreamDescription
 from shoal.sensors.latest.field_index import FieldIndex, Sample
-from shoal.sensors.latest.fields import LatestStream, latest_fields
+from shoal.sensors.latest.fields import LatestStream, Wanted, latest_fields
 from shoal.sensors.latest.radio import packets_to_judge
 from shoal.sensors.shown import shown
 
@@ -20,7 +20,9 @@ def limit_s(name, packets, stream="s"):
     """Return the longest normal pause of a field. Each packet is a time in seconds and its data."""
     times = tuple(10**15 + round(at * 1e6) for at, _ in reversed(packets[-256:]))
     events = [("t", Sample(at, -n, 0, at, packets[-1 - n][1])) for n, at in enumerate(times[:16])]
-    fields = latest_fields(events, FieldIndex(), {name}, 0, times[: packets_to_judge(times[:16])])
+    fields = latest_fields(
+        events, FieldIndex(), Wanted(needed={name}), 0, times[: packets_to_judge(times[:16])]
+    )
     tile = shown(LatestStream(stream, 0, "", times[0], 0, fields), StreamDescription(stream), Override())
     (field,) = (each for each in tile.fields if each.field == name)
     return field.silent_after_us and field.silent_after_us / 1e6

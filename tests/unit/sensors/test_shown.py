@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.descriptions.types import FieldDescription, Override, StreamDescription
 from shoal.sensors.latest.field_index import FieldIndex, Sample
-from shoal.sensors.latest.fields import LatestStream, latest_fields
+from shoal.sensors.latest.fields import LatestStream, Wanted, latest_fields
 from shoal.sensors.shown import ShownStream, heading, needed_fields, shortened, shown
 
 Z2M = "home/zigbee2mqtt/sensor"
@@ -22,7 +22,7 @@ SWITCH = {"id": 0, "output": True, "temperature": {"tC": 41.0}, "aenergy": {"tot
 def show(stream: str, data: Any, **fields: FieldDescription) -> ShownStream:
     said = StreamDescription(stream, fields=fields)
     sample = Sample(1, 1, 0, 1, data if isinstance(data, dict) else {"value": data})
-    found = latest_fields([("message", sample)], FieldIndex(), needed_fields(said, Override()))
+    found = latest_fields([("message", sample)], FieldIndex(), Wanted(needed=needed_fields(said, Override())))
     return shown(LatestStream(stream, 0, "", 1, 1, found), said, Override())
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from shoal.model.descriptions.types import Override, StreamDescription
 from shoal.sensors.latest.field_index import FieldIndex, Sample
-from shoal.sensors.latest.fields import LatestStream, latest_fields
+from shoal.sensors.latest.fields import LatestStream, Wanted, latest_fields
 from shoal.sensors.shown import shown
 
 DAY = 86_400
@@ -25,7 +25,7 @@ def is_silent(name, messages, after_s=0):
         at += pause_s * 10**6
         events.insert(0, ("t", Sample(at, n, n, at, data)))
     index.add(events)
-    stream = LatestStream("s", 0, "", at, 0, latest_fields(events[:16], index, {name}))
+    stream = LatestStream("s", 0, "", at, 0, latest_fields(events[:16], index, Wanted(needed={name})))
     (field,) = (
         each for each in shown(stream, StreamDescription("s"), Override()).fields if each.field == name
     )

@@ -25,7 +25,7 @@ from shoal.features.alarms.state import LowBattery
 from shoal.model.descriptions.index import DescriptionIndex
 from shoal.sensors.home_assistant import BATTERY_NAME
 from shoal.sensors.namesakes import Namesakes
-from shoal.sensors.shown import ShownField, ShownStream
+from shoal.sensors.shown import LOW_BATTERY, ShownField, ShownStream
 from shoal.sensors.topics import Entity, entity_of, topic_of
 from shoal.sensors.well_known import LOW
 
@@ -129,7 +129,7 @@ class Batteries:
         # Hiding the battery's tile is how the owner says that it is not this sensor's, so nothing needs to recover.
         if previous and any(each.hidden and each.stream_id == previous.stream for each in candidates):
             previous = None
-        if any(each.warning for each in fields):
+        if any(each.warning == LOW_BATTERY for each in fields):
             # The finding is about this stream. With the oldest, it stays the same one when a further stream appears.
             source = min(battery_streams, key=lambda each: each.first_epoch_us, default=sensor)
             title = _device_title(source) if battery_streams else sensor.title
@@ -159,7 +159,9 @@ class Batteries:
 def is_battery(field: ShownField) -> bool:
     """Return whether a field is the level of a battery, or says whether that is low."""
     return (
-        field.battery_percent is not UNSET or bool(field.warning) or {*(field.words or {}).values()} == {*LOW}
+        field.battery_percent is not UNSET
+        or field.warning == LOW_BATTERY
+        or {*(field.words or {}).values()} == {*LOW}
     )
 
 

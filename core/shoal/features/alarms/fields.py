@@ -9,9 +9,9 @@ from decimal import Decimal
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
-from shoal.features.alarms.quality import bad_flag
 from shoal.features.alarms.rules import TEXT_CHARACTERS
 from shoal.features.alarms.sensor_names import ID, names_in
+from shoal.model.series.flags import Flag, flag_of
 from shoal.model.series.series import FieldPath, field_path, is_null_at, value_at
 from shoal.types import Event, decode_payload
 
@@ -22,9 +22,10 @@ _VALUE_BYTES: Final = 150
 
 
 class Blank(Enum):
-    """A field that is present, but has no value. In contrast, None stands for a missing field."""
+    """A field without a value. In contrast, None stands for a missing field."""
 
     NULL = "null"
+    FLAG = "a flag in place of the field"
 
 
 Value = str | float | bool | tuple[()] | Blank | None
@@ -32,10 +33,10 @@ Value = str | float | bool | tuple[()] | Blank | None
 
 
 class Found(NamedTuple):
-    """A field in one event. `bad_flag` names the field that marks it as bad, and `names` is a hash of `names_in`."""
+    """A field in one event. `flag` marks it as bad, and `names` is a hash of `names_in`."""
 
     value: Value
-    bad_flag: str | None = None
+    flag: Flag | None = None
     names: int | None = None
 
 
@@ -74,10 +75,11 @@ class FieldCache:
 
 
 def _find(data: Any, path: FieldPath) -> Found | None:
+    flag = flag_of(data, path)
     if (value := _value(data, path)) is None:
-        return None
+        return flag and Found(Blank.FLAG, flag)
     names = names_in(data, path)
-    return Found(value, bad_flag(data, path), hash((*names.values(),)) if names else None)
+    return Found(value, flag, hash((*names.values(),)) if names else None)
 
 
 def _value(data: Any, path: FieldPath) -> Value:

@@ -30,13 +30,15 @@ from shoal.features.alarms.detectors import (
 )
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, NAMED_SUBJECTS, short
 from shoal.features.alarms.probes import Sources
-from shoal.features.alarms.quality import bad_flag
 from shoal.features.alarms.rules import ValueCondition
 from shoal.features.alarms.state import AlarmState
-from shoal.features.alarms.value_doubts import Unreadable
+from shoal.features.alarms.value_doubts import Unreadable, with_failure
 from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.descriptions.types import StreamDescription
 from shoal.model.encoding.names import DEVICE_REPORTS
+from shoal.model.series.flags import flag_of
+from shoal.model.series.judgement import USABLE, judge
+from shoal.model.series.quantities import Quantity
 from shoal.model.series.series import field_path
 from shoal.sensors.home_assistant import described_by
 from shoal.sensors.latest.field_index import LEAVES
@@ -200,9 +202,10 @@ class OtherDetectors:
             return Detected(
                 state, f"{word}, which is no detector's state", is_alarming=False, is_watched=False
             )
-        if not alarming and (flag := bad_flag(data, field_path(field.field, "field"))):
-            return Detected(state, f"{word}, with a bad {flag}", is_alarming=None)
-        return Detected(state, word, alarming)
+        verdict = judge(None, flag_of(data, field_path(field.field, "field")), Quantity())
+        if not alarming and verdict != USABLE:
+            return Detected(state, f"{word} ({verdict.reason})", is_alarming=None)
+        return Detected(state, with_failure(word, verdict), alarming)
 
     def includes(self, stream_id: str, field: ShownField) -> bool:
         """Return whether a field is one of these detectors, and is not left out."""

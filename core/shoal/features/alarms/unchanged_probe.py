@@ -88,13 +88,15 @@ class UnchangedProbe(ValueProbe):
         return max(left_ms, uptime.interrupted_ms + wait_ms - uptime.total_ms)
 
     def _judge(
-        self, stream_id: str, found: Found, order: Order, wording: Wording
+        self, event: Event, found: Found, order: Order, wording: Wording
     ) -> tuple[Reading | None, str | None]:
+        stream_id = event.stream_id
         value = found.value
         if value is None or isinstance(value, tuple | Blank):
-            return None, why_incomparable(value)
-        if not self.sensors.accept(stream_id, found, order, wording):
-            return None, why_unusable(found)
+            return None, why_incomparable(found)
+        verdict = self.sensors.judge(stream_id, event.event_type, found, order)
+        if not self._counts(stream_id, verdict):
+            return None, why_unusable(found, verdict)
         self._doubts.stream_with_value = self._doubts.stream_with_value or stream_id
         message = f"{wording.name} is {short(shown_text(value, wording))}"
         return Reading(*order, holds=True, message=message, value=_hash(value)), None

@@ -7,7 +7,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, short
-from shoal.features.alarms.fields import Blank, Found, Value
+from shoal.features.alarms.fields import Blank, Found
+from shoal.model.series.judgement import Verdict
 
 LATE_WARNING_MS: Final = 600_000
 """Warn once a stream's readings have arrived out of order for this long. A device clock reset can cause that."""
@@ -97,14 +98,25 @@ class Doubts:
         return "has seen no value: no event matches yet", None
 
 
-def why_unusable(found: Found) -> str:
+def why_unusable(found: Found, verdict: Verdict) -> str:
     """Return the end of a sentence that says why a value does not count, although it can be compared."""
-    why = f"with a bad {found.bad_flag}" if found.bad_flag else "which is not usable"
-    return f"is {short(str(found.value))}, {why}: check the sensor"
+    return f"is {short(str(found.value))} ({verdict.reason or 'not usable'}): check the sensor"
 
 
-def why_incomparable(value: Value) -> str:
+def with_failure(message: str, verdict: Verdict) -> str:
+    """Add to the message of an incident that its reading has failed, or may have."""
+    if not verdict.reason or verdict.is_rating:
+        return message
+    return (
+        f"{message}, but the sensor {'has' if verdict.has_failed else 'may have'} failed ({verdict.reason})"
+    )
+
+
+def why_incomparable(found: Found) -> str:
     """Return the end of a sentence that says why a value cannot be compared with a number."""
+    value = found.value
+    if isinstance(value, Blank) and found.flag:
+        return f"is missing (a bad {found.flag.name}): check the sensor"
     if isinstance(value, str):
         shown = short(msgspec.json.encode(value).decode())
         return f"is {shown}, which is not a number: use `equals` to compare strings"

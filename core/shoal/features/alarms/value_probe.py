@@ -32,15 +32,22 @@ from shoal.features.alarms.evaluation import (
     subject_of,
 )
 from shoal.features.alarms.event_probes import PAGE, REPLAYED_EVENTS, EventProbe
-from shoal.features.alarms.fields import Found
+from shoal.features.alarms.fields import Blank, Found
 from shoal.features.alarms.other_detectors import HIDDEN, Detected
 from shoal.features.alarms.probes import Sources
 from shoal.features.alarms.rules import ValueCondition
 from shoal.features.alarms.state import AlarmState
 from shoal.features.alarms.timeline import Reading, Timeline, age_ms, time_of
-from shoal.features.alarms.value_doubts import ALL_STREAMS, Doubts, why_incomparable, why_unusable
+from shoal.features.alarms.value_doubts import (
+    ALL_STREAMS,
+    Doubts,
+    why_incomparable,
+    why_unusable,
+    with_failure,
+)
 from shoal.features.alarms.watched_sensors import Order, WatchedSensors
 from shoal.features.alarms.wording import Wording, judge, mismatch, unannounced
+from shoal.model.series.judgement import USABLE, Verdict
 from shoal.model.time.timestamps import EARLIEST_US
 from shoal.types import Event
 
@@ -280,6 +287,10 @@ class ValueProbe(EventProbe[ValueCondition]):
         states = self._detectors.states_in(event)
         is_detected = states and states.keys() & self._names
         own = Found(None) if is_detected else self._fields.find(event, self._condition.field)
+        # A flag that stands alone does not show that a stream has this field.
+        is_chosen = event.stream_id == self._condition.stream
+        if own.value is Blank.FLAG and not (is_chosen or self.sensors.has_field(event.stream_id)):
+            own = Found(None)
         # The empty tuple stands for an object or an array.
         has_own_field = own.value not in {None, ()}
         judged = states and [
@@ -469,7 +480,7 @@ class ValueProbe(EventProbe[ValueCondition]):
         if isinstance(found, Detected):
             return self._detected(event, name, found, order, is_latest=is_latest)
         wording = self.sensors.wording(event.stream_id, event.event_type, found.value)
-        reading, problem = self._judge(event.stream_id, found, order, wording)
+        reading, problem = self._judge(event, found, order, wording)
         self._doubts.note_value(event.stream_id, order, problem if is_latest else None)
         self._detectors.note_state(event.stream_id, name, order, None)
         return reading
@@ -491,19 +502,22 @@ class ValueProbe(EventProbe[ValueCondition]):
         return Reading(*order, former is not None, message)
 
     def _judge(
-        self, stream_id: str, found: Found, order: Order, wording: Wording
+        self, event: Event, found: Found, order: Order, wording: Wording
     ) -> tuple[Reading | None, str | None]:
         """Return the reading for a value of the alarm's own field if it counts, and any problem with that value."""
+        stream_id = event.stream_id
         value = found.value
         self._detectors.learn(wording.field)
         if (compared := judge(self._condition, value, wording)) is None:
-            return None, why_incomparable(value)
+            return None, why_incomparable(found)
         holds, message = compared
-        # An unusable value can begin an incident, but not end one.
-        is_usable = self.sensors.accept(stream_id, found, order, wording)
+        verdict = self.sensors.judge(stream_id, event.event_type, found, order)
+        message = with_failure(message, verdict)
         was_detector = wording.field.field in self._detectors.fields_of(stream_id)
-        if not holds and (not is_usable or is_unknown_state(wording.field, value, was_detector=was_detector)):
-            return None, why_unusable(found)
+        is_unknown = is_unknown_state(wording.field, value, was_detector=was_detector)
+        # Any value can begin an incident, but only a usable one ends it.
+        if not holds and (is_unknown or not self._counts(stream_id, verdict)):
+            return None, why_unusable(found, verdict)
         if self._doubts.mismatch or self._doubts.stream_with_value is None:
             self._doubts.stream_with_value = stream_id
             self._doubts.mismatch = None if holds else mismatch(self._condition, value, wording)
@@ -511,6 +525,10 @@ class ValueProbe(EventProbe[ValueCondition]):
         return Reading(*order, holds, message), None if holds else unannounced(
             self._condition, value, wording
         )
+
+    def _counts(self, stream_id: str, verdict: Verdict) -> bool:
+        """Whether a reading may show that the condition does not hold. One that is rated as bad can end a wait."""
+        return verdict == USABLE or (verdict.is_rating and not self.evaluator.firing_parts(stream_id))
 
     def is_explained_by(self, lost: Collection[str]) -> bool:
         """Return whether the loss of these sensors, given by their stream ids, explains `warning`."""

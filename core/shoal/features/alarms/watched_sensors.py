@@ -1,7 +1,7 @@
 """Knows the sensors of a value alarm: what they are called, and whether they still report.
 
 A *sensor* is a stream that has had the alarm's field, or one of its `OtherDetectors`. The alarm's probe reports events
-through `add`, `heard` and `accept`, which read nothing from the store. The *survey* reads the latest values of the
+through `add`, `heard` and `judge`, which read nothing from the store. The *survey* reads the latest values of the
 sensors whose `due_ms` has come. It checks their batteries, checks whether several devices share one stream, and finds
 out which of these terms apply:
 
@@ -21,7 +21,6 @@ A stream that the alarm names without a pattern is never retired or a stray, and
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -45,17 +44,18 @@ from shoal.features.alarms.shared_streams import SharedStreams
 from shoal.features.alarms.state import AlarmState
 from shoal.features.alarms.views import Sensors
 from shoal.features.alarms.wording import Wording
-from shoal.model.descriptions.index import DescriptionIndex
-from shoal.model.descriptions.types import StreamDescription
+from shoal.model.descriptions.index import DescriptionIndex, rules_in
+from shoal.model.descriptions.types import Override, StreamDescription
+from shoal.model.series.judgement import USABLE, FieldRules, Verdict, judge
+from shoal.model.series.outages import SHORTEST_US
 from shoal.model.series.series import field_path, number_in
 from shoal.model.series.sieve import Sieve
-from shoal.sensors.guesses import is_quantity
 from shoal.sensors.home_assistant import described_by
 from shoal.sensors.latest.fields import is_fault, is_unusable
 from shoal.sensors.latest.reading import read_latest
 from shoal.sensors.namesakes import namesakes_of
 from shoal.sensors.shown import ShownField, ShownStream, heading, shown_value
-from shoal.sensors.silence import SHORTEST_US, silence
+from shoal.sensors.silence import silence
 from shoal.sensors.successors import successors
 from shoal.sensors.topics import topic_of
 from shoal.sensors.well_known import CO2_PERCENT_UP_TO
@@ -73,9 +73,7 @@ No sensor counts as silent in less than twice this time.
 STORED_SILENCES: Final = 1_000
 FIRST_CONNECTION_MS: Final = 12 * 3_600_000
 """The longest wait for a sensor after its input has started, so that a nightly restart cannot hide its loss."""
-PROBE_FAILURE: Final = -127
-"""What the common libraries for the DS18B20 report as the temperature of a probe that does not respond."""
-_TEMPERATURE: Final = re.compile(r"°[CF]|(?<![a-z])temp|temp(?![a-z])|Temp|TEMP|temperatur|(?i:ds18)")
+_NO_VALUE: Final = Verdict("failed")
 _CACHED_WORDINGS: Final = 512
 _NAMED_TYPES: Final = 4
 _NAMED_DETECTORS: Final = 16
@@ -120,8 +118,8 @@ class _Sensor:
     """The time of its latest event when it was found renamed or removed. A later one shows that it is in use."""
     usable: Order | None = None
     """The latest usable reading that the alarm has seen."""
-    failed: Order | None = None
-    """The first reading since then that looks usable to a survey, but is a probe's failure or is marked as bad."""
+    doubted: Order | None = None
+    """The first doubtful reading since then. A survey counts it, but it does not show that the sensor works."""
     version: int = NO_STREAM
     """The newest version in which the alarm has seen its field."""
     read_version: int | None = None
@@ -158,6 +156,7 @@ class WatchedSensors:
         self._qualifiers = dict[str, str]()
         self._successors: dict[str, list[str]] = {}
         self._wordings: dict[tuple[object, ...], Wording] = {}
+        self._cached_rules: dict[str, FieldRules] = {}
         self._announced = set(state.announced)
         """The streams that have had a description. One that loses its description counts as removed."""
         # `state` is what the previous run of the alarm has saved. A stream that the alarm names is watched even without
@@ -297,36 +296,26 @@ class WatchedSensors:
                 sensor.said = said
                 sensor.field = None
                 self._wordings.clear()
+                self._cached_rules.pop(event.stream_id, None)
 
-    def accept(self, stream_id: str, found: Found, order: Order, wording: Wording) -> bool:
-        """Note a reading. Return False if it is blank, a word in place of a number, invalid, bad, or a failure."""
+    def judge(self, stream_id: str, event_type: str, found: Found, order: Order) -> Verdict:
+        """Judge a reading, and note whether it shows that the sensor works."""
         sensor = self._sensors.get(stream_id) or _Sensor()
         own = sensor.field if sensor.field and sensor.field.field in self._names else None
-        number = number_in(found.value)
-        if is_unusable(own.kind if own else "text", found.value) or self._sieve(stream_id).is_invalid(number):
-            return False
-        if not (found.bad_flag or self._is_probe_failure(stream_id, wording.field, number)):
+        if is_unusable(own.kind if own else "text", found.value):
+            return _NO_VALUE
+        rules = self._rules(stream_id)
+        quantity = rules.quantity(stream_id, event_type, self._path)
+        verdict = judge(number_in(found.value), found.flag, quantity, rules.sieve)
+        if verdict == USABLE or verdict.is_rating:
             sensor.usable = max(sensor.usable or order, order)
-            if sensor.failed and sensor.failed < order:
-                sensor.failed = None
-            return True
-        if sensor.usable is None or sensor.usable < order:
-            sensor.failed = min(sensor.failed or order, order)
+            if sensor.doubted and sensor.doubted < order:
+                sensor.doubted = None
+        elif sensor.usable is None or sensor.usable < order:
             sensor.due_ms = min(sensor.due_ms, sensor.read_ms + BATCH_MS)
-        return False
-
-    def _is_probe_failure(self, stream_id: str, field: ShownField, value: object) -> bool:
-        # If the owner has set a range of `valid` values, only that range decides.
-        if value != PROBE_FAILURE or self._index.field_override(stream_id, self._path).valid:
-            return False
-        description = self._index.described(stream_id).fields.get(field.field)
-        quantity = description and description.quantity
-        # A field such as `t` or `value` may be a temperature too. A needless warning is better than a false all-clear.
-        if not (
-            field.unit or field.diagnostic or quantity or any(map(is_quantity, (field.field, field.label)))
-        ):
-            return True
-        return bool(_TEMPERATURE.search(f"{field.field} {field.label} {field.unit} {quantity}"))
+            if not verdict.has_failed:
+                sensor.doubted = min(sensor.doubted or order, order)
+        return verdict
 
     def why_retired(self, stream_id: str) -> str | None:
         """Return why the incident of a stream ends although its last reading meets the condition."""
@@ -334,12 +323,12 @@ class WatchedSensors:
         # A reading after the last survey shows that the sensor is in use, whatever its `fate` was.
         if sensor is None or sensor.fate is None or sensor.version > (sensor.read_version or 0):
             return None
-        return why_retired(self._index, stream_id, sensor.fate, self._has_field)
+        return why_retired(self._index, stream_id, sensor.fate, self.has_field)
 
     def may_be_retired(self, stream_id: str, *, scanning: bool) -> bool:
         """Whether a stream's past readings must begin no incident, because it has not shown that it is in use."""
         # A scan may not have reached the successor yet, so any successor that matches the pattern counts meanwhile.
-        is_watched = self._matches if scanning else self._has_field
+        is_watched = self._matches if scanning else self.has_field
         sensor = self._sensors.get(stream_id)
         if sensor is None or stream_id == self._condition.stream:
             return False
@@ -349,12 +338,21 @@ class WatchedSensors:
         )
         return is_quiet and why_retired(self._index, stream_id, "", is_watched) is not None
 
-    def _has_field(self, stream_id: str) -> bool:
+    def has_field(self, stream_id: str) -> bool:
+        """Whether a stream is known to have had the alarm's field."""
         return stream_id in self._sensors and self._sensors[stream_id].has_field
 
-    def _sieve(self, stream_id: str) -> Sieve:
-        # A sieve has the owner's range of valid values, and the periods whose readings are ignored.
-        return self._index.sieve(stream_id, self._path) or Sieve()
+    def _layers(self, stream_id: str) -> tuple[StreamDescription, Override]:
+        said, override = self._index.layers(stream_id)
+        own = stream_id in self._sensors and self._sensors[stream_id].said
+        return said if said.fields else own or said, override
+
+    def _rules(self, stream_id: str) -> FieldRules:
+        if stream_id not in self._cached_rules:
+            if len(self._cached_rules) >= MAX_SUBJECTS:
+                self._cached_rules.clear()
+            self._cached_rules[stream_id] = rules_in(*self._layers(stream_id), self._path)
+        return self._cached_rules[stream_id]
 
     def wording(self, stream_id: str, event_type: str, value: object, detector: str | None = None) -> Wording:
         """Return the names, the unit and the states of the alarm's field, or of the field `detector`.
@@ -377,9 +375,8 @@ class WatchedSensors:
         return self._wordings[key]
 
     def _wording(self, stream_id: str, event_type: str, value: float | str, detector: str | None) -> Wording:
-        said, override = self._index.layers(stream_id)
+        said, override = self._layers(stream_id)
         sensor = self._sensors.get(stream_id, _Sensor())
-        said = said if said.fields else sensor.said or said
         names = [detector] if detector else self._names
         described_name = next(
             (each for each in names if each in said.fields or each in override.fields), None
@@ -429,6 +426,7 @@ class WatchedSensors:
                 sensor.due_ms = 0
         self._index = index
         self._successors = new_successors
+        self._cached_rules.clear()
         self._wordings.clear()
 
     async def survey(self) -> None:
@@ -606,7 +604,7 @@ class WatchedSensors:
             sensor.awaited_ms = None
             return None
         # The sensor may well report during a period that the owner ignores, but `field` lacks those readings.
-        periods = self._sieve(stream.stream_id).periods
+        periods = (self._rules(stream.stream_id).sieve or Sieve()).periods
         ends_us = [
             min(until, stream.epoch_us) + field.silent_after_us
             for since, until in periods
@@ -703,14 +701,14 @@ class WatchedSensors:
 
 
 def _dated_back(field: ShownField, sensor: _Sensor) -> ShownField:
-    """Return `field` with the time of its last usable reading, if the survey has taken a failure for a reading."""
+    """Return `field` with the time of its last usable reading, if the later ones are doubtful."""
     # A new leader surveys before it has scanned, and must not end a silence for a reading that it has not judged.
     is_unjudged = sensor.usable is None and sensor.silent_us is not None and sensor.silent_us < field.epoch_us
-    if not (sensor.failed or is_unjudged):
+    if not (sensor.doubted or is_unjudged):
         return field
-    failed_us = sensor.failed[0] if sensor.failed else field.epoch_us
-    usable_us = sensor.usable[0] if sensor.usable else sensor.silent_us or failed_us
-    field = replace(field, epoch_us=usable_us, unusable_since_us=failed_us)
+    doubted_us = sensor.doubted[0] if sensor.doubted else field.epoch_us
+    usable_us = sensor.usable[0] if sensor.usable else sensor.silent_us or doubted_us
+    field = replace(field, epoch_us=usable_us, unusable_since_us=doubted_us)
     after_us, at_us = silence(field, usable_us, reports_daily=True)
     return replace(field, silent_after_us=after_us, silent_at_us=at_us)
 

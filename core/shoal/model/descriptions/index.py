@@ -15,14 +15,15 @@ from typing import Final, TypeVar
 from msgspec.structs import asdict, replace
 
 from shoal.base.wildcard import compile_wildcard
-from shoal.model.descriptions.overrides import sieve_of
+from shoal.model.descriptions.overrides import rules_of
 from shoal.model.descriptions.types import FieldDescription, FieldOverride, Override, StreamDescription
+from shoal.model.series.judgement import FieldRules
 from shoal.model.series.series import FieldPath, field_name, interpretations
-from shoal.model.series.sieve import Sieve
 
 MAX_CHAIN: Final = 8
 
 D = TypeVar("D", FieldDescription, StreamDescription)
+F = TypeVar("F", FieldDescription, FieldOverride)
 
 
 class DescriptionIndex:
@@ -86,14 +87,7 @@ class DescriptionIndex:
 
     def field_override(self, stream_id: str, path: FieldPath) -> FieldOverride:
         """Return what an admin has set for the field that a series finds at `path`."""
-        fields = self.overrides.get(stream_id, Override()).fields
-        # The path `a.b` has two interpretations: the key `b` within `a`, and the single key "a.b". The first of these
-        # that has an override counts.
-        return next(filter(None, map(fields.get, map(field_name, interpretations(path)))), FieldOverride())
-
-    def sieve(self, stream_id: str, path: FieldPath) -> Sieve | None:
-        """Return what an admin has taken out of a field, if anything."""
-        return sieve_of(self.field_override(stream_id, path)) if stream_id in self.overrides else None
+        return field_at(self.overrides.get(stream_id, Override()).fields, path) or FieldOverride()
 
     def groups(self, allows: Callable[[str], bool]) -> list[str]:
         """Return the groups that are stored for the streams that `allows` accepts."""
@@ -107,6 +101,23 @@ class DescriptionIndex:
         return replace(
             description, device_name=description.device_name or name, group=description.group or group
         )
+
+
+def field_at(fields: Mapping[str, F], path: FieldPath) -> F | None:
+    """Return what a stream's description or override has for the field that a series finds at `path`."""
+    # The path `a.b` has two interpretations: the key `b` within `a`, and the single key "a.b". The first one counts.
+    return (
+        next(filter(None, map(fields.get, map(field_name, interpretations(path)))), None) if fields else None
+    )
+
+
+def rules_in(said: StreamDescription, override: Override, path: FieldPath) -> FieldRules:
+    """Return the rules for the readings of a field, given the layers of its stream."""
+    described = field_at(said.fields, path)
+    overridden = field_at(override.fields, path)
+    if described is None and overridden is None:
+        return FieldRules()
+    return rules_of(described or FieldDescription(), overridden or FieldOverride())
 
 
 def _merged(first: StreamDescription, second: StreamDescription) -> StreamDescription:

@@ -23,6 +23,7 @@ class FieldDescription(msgspec.Struct, frozen=True, omit_defaults=True, gc=False
     An empty `unit` means that no unit may be shown, as after a template that calculates. `quantity` is Home Assistant's
     device class, or a well-known field name. `words` maps states, such as `true` or `ON`, to what is shown.
     `on` and `off` are the states of a binary sensor, for which `quantity` gives the words and the warning.
+    `resets` is false for a total that may run backwards, and `direction` is true for an angle that wraps around.
     """
 
     label: str | None = None
@@ -33,6 +34,8 @@ class FieldDescription(msgspec.Struct, frozen=True, omit_defaults=True, gc=False
     words: dict[str, str] | None = None
     on: str | None = None
     off: str | None = None
+    resets: bool | None = None
+    direction: bool | None = None
 
 
 class StreamDescription(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -66,6 +69,8 @@ class FieldOverride(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     # each period to ignore. Series leave out the readings that are invalid or ignored.
     valid: tuple[float | None, float | None] | None = None
     ignore: tuple[tuple[int | str, int | str], ...] | None = None
+    # This is the time between the field's readings, as a duration such as `5m`.
+    reports_every: str | None = None
 
 
 class Override(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -8,11 +8,12 @@ just before and after the range.
 from __future__ import annotations
 
 import math
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import chain, islice, pairwise
 
+from shoal.model.series.outages import Pause, Pauses
 from shoal.model.series.runs import (
     HOLD_US,
     Run,
@@ -24,16 +25,25 @@ from shoal.model.series.runs import (
     without_blanks,
 )
 from shoal.model.series.series import Intervals, Series
-from shoal.model.time.timestamps import Span
+from shoal.model.time.timestamps import LATEST_US, Span
 
 
-def with_increases(series: Series, intervals: Intervals, earlier: Run, later: Run) -> Series:
-    """Add how much a counter grew in each interval, where it was reset, and the time that these amounts cover."""
+def with_increases(
+    series: Series, intervals: Intervals, earlier: Run, later: Run, *, has_resets: bool
+) -> Series:
+    """Add how much a counter grew in each interval, where it was reset, and the time that these amounts cover.
+
+    Unless the counter `has_resets`, it may run backwards, as a net meter does, and only its zeros can be false.
+    """
     marks, starts_us = zip(*_assigned(series, intervals, without_blanks(earlier), later), strict=True)
     # For each interval, collect its readings, preceded by the one from which its growth is measured. `true_readings`
     # leaves out glitches, such as the 0 in 500, 0, 501.
+    true_indexes = true_readings(marks)
+    if not has_resets:
+        true_indexes = sorted({*true_indexes, *(at for at, mark in enumerate(marks) if mark.value)})
+        marks = (*(mark._replace(extra=0.0) for mark in marks),)
     counted: dict[int, list[RunMark]] = {}
-    for before, index in pairwise(true_readings(marks)):
+    for before, index in pairwise(true_indexes):
         if starts_us[index] in series.points:
             counted.setdefault(starts_us[index], [marks[before]]).append(marks[index])
     increases = dict.fromkeys(series.points, 0.0) | {at: _growth(each) for at, each in counted.items()}
@@ -94,7 +104,7 @@ def may_begin_asleep(earlier: Series, later: Sequence[Series]) -> bool:
     marks = without_blanks(chain(*earlier.runs.values()))
     following = (mark for each in later for run in each.runs.values() for mark in run if mark.value > 0)
     # `may_sleep` says that a mark stands only for zeros. Only the first positive reading after them can end the sleep,
-    # and `may_wake` requires it to be large, because the zeros of a small counter count as a reset.
+    # and `may_wake` requires some size of it, because the zeros of a tiny counter count as a reset.
     return all(may_sleep(marks[at]) for at in true_readings(marks)) and any(
         map(may_wake, islice(following, 1))
     )
@@ -105,41 +115,92 @@ def with_time_means(series: Series, intervals: Intervals, earlier: Run, later: R
     blanks_us = sorted(
         mark.time_us for mark in chain(earlier, later, *series.runs.values()) if math.isnan(mark.value)
     )
+    # The pause after a point's last reading also ends at a blank that lies beyond the range.
+    pauses = [
+        each._replace(until_us=min(each.until_us, _blank_after(blanks_us, each.since_us)))
+        for each in series.pauses.judged
+    ]
+    corrections: dict[int, tuple[float, int]] = defaultdict(lambda: (0.0, 0))
+    for start_us, area, held_us in series.corrections:
+        corrections[start_us] = corrections[start_us][0] + area, corrections[start_us][1] + held_us
+    ends_us = [each.until_us for each in pauses]
     means = {}
     earlier = without_blanks(earlier)
     readings = series.readings()
-    # The first blank after each run begins a gap in the series. `ends` has the indexes of these in `blanks_us`.
-    ends = {bisect_left(blanks_us, run[-1].time_us) for _, run in [(0, earlier), *readings] if run}
+    gaps_from_us = _gaps_from_us(
+        [run[-1].time_us for _, run in [(0, earlier), *readings] if run], blanks_us, pauses
+    )
     for start_us, run in readings:
         since_us, end_us = _window(series, intervals, start_us, run[0].time_us)
         window = Span(max(since_us, limits.since_us), min(end_us, limits.until_us))
-        if math.isfinite(mean := _time_mean(earlier, run, window, blanks_us)):
-            means[start_us] = mean
+        area, held_us = _held(earlier, run, window, blanks_us)
+        if pauses:
+            area += corrections[start_us][0]
+            held_us += corrections[start_us][1]
+            for each in pauses[
+                bisect_right(ends_us, window.since_us) : bisect_left(ends_us, window.until_us) + 1
+            ]:
+                more_us = each.correction(*window)
+                area += each.value * more_us
+                held_us += more_us
+        if math.isfinite(area):
+            mean = area / held_us if held_us > 0 else run[-1].value
+            # A constant value must not show the rounding error of its integral.
+            means[start_us] = run[-1].value if math.isclose(mean, run[-1].value, rel_tol=1e-13) else mean
         earlier = run
-    gaps_from_us = tuple(time_us for at, time_us in enumerate(blanks_us) if at in ends)
     return series._replace(time_means=means, gaps_from_us=gaps_from_us)
 
 
-def _time_mean(earlier: Run, run: Run, window: Span, blanks_us: list[int]) -> float:
-    """Return the mean of a run and of the values that hold before and after it, or NaN if that is not known."""
+def _blank_after(blanks_us: list[int], time_us: int) -> int:
+    return blanks_us[at] if (at := bisect_left(blanks_us, time_us)) < len(blanks_us) else LATEST_US
+
+
+def _gaps_from_us(lasts_us: list[int], blanks_us: list[int], pauses: list[Pause]) -> tuple[int, ...]:
+    """Return when the values of the readings at `lasts_us` ended, as far as an outage or a blank has ended them."""
+    outages = {each.since_us: each.gap_from_us for each in pauses}
+    found = {outages.get(each) or _blank_after(blanks_us, each) for each in lasts_us}
+    return (*sorted(found - {LATEST_US}),)
+
+
+def _held(earlier: Run, run: Run, window: Span, blanks_us: list[int]) -> tuple[float, int]:
+    """Return the integral of a run and of the values that hold before and after it, or NaN, and the time in it."""
     first, last = run[0], run[-1]
     area, held_us = integral(run)
     # Add the two edges: the last value holds until the window ends, and the previous run's last value holds until this
     # run begins. A blank ends either sooner, and no value holds for longer than `HOLD_US`.
     for mark, until_us in [(last, window.until_us), *((mark, first.time_us) for mark in earlier[-1:])]:
-        blank = bisect_left(blanks_us, mark.time_us)
-        end_us = min(until_us, mark.time_us + HOLD_US, *blanks_us[blank : blank + 1])
+        end_us = min(until_us, mark.time_us + HOLD_US, _blank_after(blanks_us, mark.time_us))
         hold_us = end_us - max(mark.time_us, window.since_us)
         if hold_us > 0:
             area = area + mark.value * hold_us
             held_us = held_us + hold_us
     # A mark's `area` is the integral of the readings that were condensed into it, or NaN if their times are unknown.
     # `integral` leaves out the first mark's area, so that is checked here too.
-    if not math.isfinite(area + first.area):
-        return math.nan
-    mean = area / held_us if held_us else last.value
-    # A constant value must not show the rounding error of its integral.
-    return last.value if math.isclose(mean, last.value, rel_tol=1e-13) else mean
+    return area if math.isfinite(first.area) else math.nan, held_us
+
+
+def without_means_across_north(series: Series, earlier: Run) -> Series:
+    """Leave out the means of a direction in the intervals whose readings span more than half a turn.
+
+    Such readings lie on both sides of the point where the scale wraps around, or else have no main direction.
+    """
+    points = {}
+    time_means = dict(series.time_means)
+    held = [mark.value for mark in without_blanks(earlier)[-1:]]
+    for start_us, point in series.points.items():
+        extremes = (point.minimum, point.maximum)
+        points[start_us] = point._replace(total=math.nan) if _wraps(extremes) else point
+        # A mean over time also has the value that was held when the interval began.
+        if _wraps((*extremes, *held)):
+            time_means.pop(start_us, None)
+        held = [point.last.number]
+    return series._replace(points=points, time_means=time_means)
+
+
+def _wraps(directions: Sequence[float]) -> bool:
+    # The instruments of boats send radians.
+    half_turn = math.pi if max(map(abs, directions)) <= math.tau else 180
+    return max(directions) - min(directions) > half_turn
 
 
 def _window(series: Series, intervals: Intervals, start_us: int, first_us: int) -> tuple[int, int]:
@@ -169,7 +230,7 @@ class Total:
     def add(self, one: Series) -> None:
         """Add a series that has the same intervals as the others."""
         # `then` merges the points of the intervals that both series have.
-        self._merged = self._merged.then(one)
+        self._merged = self._merged.then(one._replace(pauses=Pauses(), corrections=()))
         self._sensors.update(one.points.keys())
         self._ends_us += one.covered or ()
         self._resets |= one.resets

@@ -18,12 +18,13 @@ Every function raises DatabaseCorrupt if a row is damaged.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from functools import partial
 from itertools import compress
 from typing import Any, NamedTuple
 
 from shoal.model.encoding.values import escape_key
+from shoal.model.series.outages import Cells
 from shoal.model.series.roll_ups_codec import (
     MAX_ROW_BYTES,
     ROW_INTERVALS,
@@ -79,13 +80,24 @@ class Column(NamedTuple):
     gaps: Callable[[int], Sequence[Span]]
     """Returns the ignored periods that were left out of the interval with a given start."""
 
-    def sifted(self, sieve: Sieve) -> Column:
-        """Return the intervals that hold no reading which `sieve` takes out."""
+    def sifted(self, sieve: Sieve, codes: Container[float]) -> Column:
+        """Return the intervals that hold no reading which `sieve` takes out, and anything but one of `codes`.
+
+        Releases up to 0.10 have rolled up the codes for no value like readings.
+        """
         ends = (self.first_times_us, self.last_times_us, self.minima, self.maxima)
         kept = [not each for each in map(sieve.touches, *ends, map(self.gaps, self.starts_us))]
+        for at, (low, high) in enumerate(zip(self.minima, self.maxima, strict=True)):
+            kept[at] &= not (low == high and low in codes)
         # All fields but the last two, `runs` and `gaps`, are the parallel sequences.
         arrays = ([*compress(each, kept)] for each in self[:-2])
         return Column._make((*arrays, lambda: [*compress(self.runs(), kept)], self.gaps))
+
+    def cells(self) -> Cells:
+        """Return what the rule about outages needs of the intervals."""
+        return Cells(
+            self.first_times_us, self.last_times_us, self.counts, self.minima, self.maxima, self.lasts
+        )
 
     def count_in(self, span: Span) -> int:
         """Count the values of the intervals whose first value lies in `span`."""

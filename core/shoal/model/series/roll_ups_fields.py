@@ -15,6 +15,7 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 from shoal.model.encoding.values import escape_key
+from shoal.model.series.flags import has_bad_flag
 from shoal.model.series.roll_ups import plain_name, pointer
 from shoal.model.series.roll_ups_codec import Key
 from shoal.model.series.series import (
@@ -49,6 +50,8 @@ class Reading(NamedTuple):
     numbers: dict[str, float]
     states: dict[str, str]
     blanks: list[str]
+    flagged: list[str]
+    """The names of the objects that may have a bad flag."""
 
     def values(self, *, states: bool) -> dict[str, Any]:
         """Return the states or the numbers."""
@@ -86,6 +89,8 @@ def fill(reading: Reading, data: Any, dotted: Iterable[str], left_out: set[str])
 
 def _walk(reading: Reading, parent: dict[Any, Any] | list[Any], prefix: str, left_out: set[str]) -> None:
     if isinstance(parent, dict):
+        if has_bad_flag(parent):
+            reading.flagged.append(prefix)
         children = [(escape_key(key), value) for key, value in parent.items() if isinstance(key, str)]
     else:
         children = [(str(index), value) for index, value in enumerate(parent[:ARRAY_ITEMS])]

@@ -10,10 +10,11 @@ out the readings that an admin has ruled out, with the overrides `valid` and `ig
 `merge` takes these steps for each row that the events belong to:
 
 1. It decodes the stored row, if there is one, and turns the events into readings. Placeholders are only counted.
-2. It replaces by blanks the values that a sieve rejects.
+2. It replaces by blanks the readings that have failed, and those that a sieve rejects.
 3. It admits new columns, as far as the row has room for them.
 4. It adds the values of each interval to their cells. Those at the very start of the interval also go to a second
-   column, the *opening*. Blanks between two readings count in their cell, and the row lists the others separately.
+   column, the *opening*. Blanks and outages between two readings count in their cell, and the row lists the other
+   blanks separately.
 5. It encodes the row, and gives up detail until that fits into `MAX_ROW_BYTES`.
 
 The set `left_out` is passed through all steps, and collects the names of the fields that did not fit.
@@ -32,16 +33,17 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
-from functools import cache
+from collections.abc import Collection, Iterable, Sequence
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from shoal.model.lost import is_lost
-from shoal.model.rows import CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, Row
+from shoal.model.rows import CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, STREAM_ID, Row
+from shoal.model.series.judgement import FieldRules
 from shoal.model.series.roll_ups import row_start
 from shoal.model.series.roll_ups_codec import (
     MAX_ROW_BYTES,
+    ROW_INTERVALS,
     VERSION,
     Cell,
     Content,
@@ -53,6 +55,7 @@ from shoal.model.series.roll_ups_codec import (
     encode,
 )
 from shoal.model.series.roll_ups_fields import Reading, admit, describe, dotted_keys, fill, nested_name
+from shoal.model.series.roll_ups_judge import Judge, Rules
 from shoal.model.series.runs import Run, RunMark, joined, run_of, without_blanks
 from shoal.model.series.series import Value
 from shoal.model.series.sieve import Sieve
@@ -65,11 +68,9 @@ EXTREMES: Final = 32
 BLANK_FIELDS: Final = 512
 """A row keeps the blanks of this many keys, and first those of its columns."""
 _NO_EVENT: Final = -1
-"""The position of a blank that marks the start of an ignored period. A row does not store such a blank."""
+"""The position of a blank that marks the start of an ignored period or an outage. A row does not list such a blank."""
 _NO_SHAPE: Final[Shape] = frozenset()
 
-Sieves = Callable[[str], Sieve | None]
-"""Returns what is taken out of the column with a given name."""
 _Blanks = list[tuple[int, int]]
 """The times and positions at which a field had no value (see `shoal.model.series.runs`)."""
 _Sample = tuple[int, int, Any, Shape]
@@ -88,12 +89,12 @@ def merge(
     existing: Iterable[RollUp],
     events: Iterable[Row],
     interval_us: int,
-    sieves: Sieves = lambda _: None,
+    rules: Rules = lambda _: FieldRules(),
 ) -> Merged:
     """Add events of one stream to its rows, and return one new row for each row that they belong to.
 
-    `existing` must include the stored rows with their starts and this interval. Others are ignored. Raises
-    DatabaseCorrupt if one that is needed is damaged.
+    `existing` must include the stored rows with their starts and this interval, and should have the row before the
+    first, which shows the sensor's pace. Raises DatabaseCorrupt if one that is needed is damaged.
     """
     stored = {row.start_us: row for row in existing if row.interval_us == interval_us}
     by_row = defaultdict(list)
@@ -103,8 +104,10 @@ def merge(
     left_out: set[str] = set()
     for start_us, row_events in by_row.items():
         content = Reader(stored[start_us]).content() if start_us in stored else Content({}, {}, {})
-        _add(content, row_events, interval_us, cache(sieves), left_out)
+        earlier = stored.get(start_us - ROW_INTERVALS * interval_us)
+        _add(content, row_events, interval_us, Judge(row_events[0][STREAM_ID], rules, earlier), left_out)
         rows.append(_fitted(start_us, interval_us, content, left_out))
+        stored[start_us] = rows[-1]
     return Merged(rows, tuple(sorted(left_out)[:REPORTED_FIELDS]), len(left_out))
 
 
@@ -135,7 +138,7 @@ def _add(
     content: Content,
     events: Sequence[Row],
     interval_us: int,
-    sieves: Sieves,
+    judge: Judge,
     left_out: set[str],
 ) -> None:
     """Add `events`, which are in time order, to the content of their row."""
@@ -147,10 +150,10 @@ def _add(
         else:
             decoded.append((event, decode_payload(event[DATA], event[CONTENT_TYPE])))
     readings = _readings(content, decoded, left_out)
-    _sift(readings, sieves)
+    judge.sift(readings, [data for _, data in decoded], content.columns)
     admitted = admit(content.columns, readings, left_out)
     _continue_nested(content, admitted)
-    blanks = _all_blanks(content, readings, admitted, sieves)
+    blanks = _all_blanks(content, readings, admitted, judge.rules)
     by_interval = defaultdict(list)
     for reading in readings:
         by_interval[reading.clock_us // interval_us * interval_us].append(reading)
@@ -171,10 +174,16 @@ def _add(
             # same inputs, so their cell is computed only once.
             field = key._replace(event_type=None)
             inputs = (cells.get(start_us), samples, interval_blanks)
+            if not (key.states or key.opening):
+                values = sorted(
+                    [*(each[:3] for each in samples), *((*each, math.nan) for each in interval_blanks)]
+                )
+                outages_us = judge.outages_us(key, cells, start_us, values)
+                interval_blanks += ((each, _NO_EVENT) for each in outages_us)
             if field not in cell_cache or cell_cache[field][0] != inputs:
                 cell_cache[field] = inputs, _cell(*inputs, states=key.states)
             cell = cell_cache[field][1]
-            if sieve := sieves(key.name):
+            if sieve := judge.rules(key.name).sieve:
                 cell = cell._replace(gaps=_gaps(cells.get(start_us), cell, sieve))
             cells[start_us] = _shortened(key, cell, EXTREMES, left_out)
     # Replace the row's list of blanks by those that no cell covers. The fields that have a column sort first.
@@ -185,7 +194,7 @@ def _add(
 
 
 def _all_blanks(
-    content: Content, readings: Sequence[Reading], admitted: Collection[Key], sieves: Sieves
+    content: Content, readings: Sequence[Reading], admitted: Collection[Key], rules: Rules
 ) -> dict[Key, _Blanks]:
     """Return the blanks of a row and of `readings`, and the starts of ignored periods."""
     blanks: dict[Any, _Blanks] = defaultdict(list, content.blanks)
@@ -195,7 +204,7 @@ def _all_blanks(
                 # This tuple equals the `Key` of the field's column of numbers.
                 blanks[False, event_type, name, False].append(reading[:2])
     for key in admitted:
-        if not key.states and (sieve := sieves(key.name)):
+        if not key.states and (sieve := rules(key.name).sieve):
             blanks[key] += ((each.since_us, _NO_EVENT) for each in sieve.periods)
     return {Key(*key): sorted(each) for key, each in blanks.items()}
 
@@ -212,15 +221,6 @@ def _outer_blanks(blanks: _Blanks, cells: dict[int, Cell], interval_us: int) -> 
         if position != _NO_EVENT and (is_before or (time_us, position) > cells[start_us].last[:2]):
             kept.setdefault((start_us, is_before), (time_us, position))
     return [*kept.values()]
-
-
-def _sift(readings: Sequence[Reading], sieves: Sieves) -> None:
-    for reading in readings:
-        for values in (reading.numbers, reading.states):
-            for name in [*filter(sieves, values)]:
-                if (sieve := sieves(name)) and sieve.rejects(reading.clock_us, values[name]):
-                    del values[name]
-                    reading.blanks.append(name)
 
 
 def _gaps(old: Cell | None, new: Cell, sieve: Sieve) -> tuple[Span, ...]:
@@ -249,7 +249,7 @@ def _readings(content: Content, decoded: Sequence[tuple[Row, Any]], left_out: se
         by_first_step[name].append(name)
     readings = []
     for event, data in decoded:
-        reading = Reading(happened(event), event[POSITION], event[EVENT_TYPE], {}, {}, [])
+        reading = Reading(happened(event), event[POSITION], event[EVENT_TYPE], {}, {}, [], [])
         top_level_keys = (
             map(str, range(len(data))) if isinstance(data, list) else data if isinstance(data, dict) else ()
         )

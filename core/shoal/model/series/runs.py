@@ -9,7 +9,7 @@ A counter that falls or jumps is understood in one of three ways:
 
 - A *reset* is real, and the counter begins again at 0. In 500, 3, 7, the increase is 7.
 - An *excursion* is a few false readings, after which the counter continues. In 500, 0, 501, the increase is 1.
-- A *sleep* is any number of false zeros of a large counter. In 5000, 0, 0, 0, 0, 5001, the increase is also 1.
+- A *sleep* is any number of false zeros of a counter. In 5000, 0, 0, 0, 0, 5001, the increase is also 1.
 
 Each reading that a run keeps is a *mark*, and a *step* leads from one mark to the next. `run_of` makes a run from
 readings, and `joined` from other runs. To shorten it, `_reduced` searches from each end for a reading that is certainly
@@ -49,7 +49,7 @@ CONTINUES_LATE_WITHIN: Final = 0.001
 """The same after a silence, in which a daily counter may really have come near its old value."""
 FALSE_FROM_ZERO: Final = 1_000
 """A smaller rise from zero and back is real, such as rain just before a daily reset."""
-SLEEPS_FROM: Final = 1_000
+SLEEPS_FROM: Final = 10
 """A counter of this size may *sleep*: it reads 0 for any time, and then continues where it was."""
 WAKES_WITHIN: Final = 1.01 + 1e-12
 """It has then grown by at most this factor. The excess allows for the rounding of decimal readings."""
@@ -319,7 +319,7 @@ def _middle(marks: Run) -> Run:
     """Sum up the steps between two true readings, except those out of and into a sleep that may reach beyond them."""
     if (marks[0].value and marks[-1].value) or max(mark.value for mark in marks) < SLEEPS_FROM:
         return (summed_up(marks),)
-    # The marks of a large counter begin or end with zeros, as in 0, 0, 5000, 5001, 5002, 0. Only a neighbouring run can
+    # The marks of a counter begin or end with zeros, as in 0, 0, 5000, 5001, 5002, 0. Only a neighbouring run can
     # show whether these are a sleep or a reset. So only the part from `first` to `last`, here from 5000 to 5002, is
     # summed up, and the rise and the fall stay single steps.
     # `awake` has the indexes of the true marks that stand for more than zeros. Of the first mark only the value counts,

@@ -15,9 +15,10 @@ from shoal.errors import InvalidRequest
 from shoal.model.encoding.names import check_text
 from shoal.model.encoding.values import escape_key
 from shoal.model.series.calendar import Every
+from shoal.model.series.outages import Pauses
 from shoal.model.series.runs import Run, joined, without_blanks
 from shoal.model.series.sieve import Sieve
-from shoal.model.time.timestamps import Span
+from shoal.model.time.timestamps import LATEST_US, Span
 
 FIELD_BYTES: Final = 1_024
 INDEX_STEPS: Final = 4
@@ -50,13 +51,15 @@ class Fields(NamedTuple):
     """The paths at which a series finds its values in each event's data.
 
     `minimum` and `maximum` are for events that already aggregate several readings. If `states` is true, the values are
-    discrete states (see `state_in`) instead of numbers.
+    discrete states (see `state_in`) instead of numbers. `codes` replaces the codes for no value that the names of the
+    field, the stream and the event type imply.
     """
 
     value: FieldPath
     minimum: FieldPath | None = None
     maximum: FieldPath | None = None
     states: bool = False
+    codes: tuple[float, ...] | None = None
 
 
 class SeriesQuery(NamedTuple):
@@ -84,8 +87,13 @@ class SeriesQuery(NamedTuple):
     whole: Span | None = None
     # This adds the mean in which each value counts for as long as it has held.
     time_mean: bool = False
-    # A sieve takes out invalid values and ignored periods. This one replaces what an admin has set for the stream.
+    # A sieve takes out invalid values and ignored periods.
     sieve: Sieve | None = None
+    # This is the pace that an admin has declared, which decides how long a value holds.
+    pace_us: int | None = None
+    # With `time_mean`, the pause after the last reading ends within this span: from the end of the range to the
+    # present. None says that the caller will join the series with a later one.
+    ends: Span | None = Span(LATEST_US, LATEST_US)
 
     @property
     def needs_runs(self) -> bool:
@@ -163,7 +171,7 @@ class Series(NamedTuple):
     come. The increases were measured during `covered`. `first_us` is the time of the first value.
 
     `lost` counts the lost events whose placeholders were rolled up within the range, and `ignored` the readings that
-    were taken out.
+    have failed or were taken out.
 
     Many roll-ups are read in steps. `rest_us` is then the time at which the next step begins.
     """
@@ -190,11 +198,15 @@ class Series(NamedTuple):
     first_us: int | None = None
     ignored: int = 0
     # At these times a value stopped holding, so a chart ends its line there instead of drawing it to the next point.
-    # Each is the first *blank* (a reading such as null) after a point's last value, or after the value before the
-    # range. They are computed only together with `time_means`.
+    # Each is the first *blank* (a reading such as null) or the outage after a point's last value, or after the value
+    # before the range. They are computed only together with `time_means`.
     gaps_from_us: tuple[int, ...] = ()
     # These are the starts of the intervals whose increase assumes that the counter was reset.
     resets: frozenset[int] = frozenset()
+    # A run assumes that each value holds until the next. `pauses` has the exceptions. To save memory, it has only the
+    # last of each interval, and `corrections` has what the others add to the interval's integral and to its held time.
+    pauses: Pauses = Pauses()
+    corrections: tuple[tuple[int, float, int], ...] = ()
 
     def readings(self) -> list[tuple[int, Run]]:
         """Return the items of `runs` without their blanks."""
@@ -224,6 +236,8 @@ class Series(NamedTuple):
             roll_up_us=coarser_step.roll_up_us,
             lost=self.lost + later.lost,
             ignored=self.ignored + later.ignored,
+            pauses=self.pauses.then(later.pauses),
+            corrections=self.corrections + later.corrections,
             first_us=later.first_us if self.first_us is None else self.first_us,
         )
 

@@ -24,6 +24,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from shoal.model.series.flags import GATEWAY_VALUES, Flag, flag_instead_of, flag_of, has_bad_flag, places
 from shoal.model.series.series import FieldPath, leaves, number_in, state_in
 
 LEAVES: Final = 256
@@ -33,6 +34,10 @@ KEPT_VALUES: Final = 4
 KEPT_FIELDS: Final = 512
 _PATH_CHARACTERS: Final = 1_024
 _DEPTH: Final = 32
+_ABSENCE: Final = "\0"
+"""No series can name a field with this step in its path."""
+_GATEWAY_VALUE: Final = "value"
+_ANY_FIELD: Final = ""
 _SAME_DIGITS: Final = bytes.maketrans(b"0123456789", b"1" * 10)
 _KEY_WITH_DIGIT: Final = re.compile(rb'"[^"1]*+1[^"]*+(?="\s*:)')
 """Like `_DIGITS_MATTER`, it is applied to JSON in which every digit has been replaced by 1."""
@@ -46,7 +51,8 @@ FieldKey = tuple[str, FieldPath]
 class Sample(NamedTuple):
     """An event's data, or one value in it. Samples sort by `time_us`, and the later event wins a tie.
 
-    `own_us` is the event's time. `time_us` is the same, except that it is never later than the event's arrival.
+    `own_us` is the event's time. `time_us` is the same, except that it is never later than the event's arrival. A value
+    has its bad `flag`, if there is one.
     """
 
     time_us: int
@@ -54,6 +60,7 @@ class Sample(NamedTuple):
     version: int
     own_us: int
     value: Any
+    flag: Flag | None = None
 
 
 class _Field(msgspec.Struct, array_like=True):
@@ -105,12 +112,12 @@ class FieldIndex(msgspec.Struct, array_like=True):
 
     def _add(self, event_type: str, event: Sample, dropped: int) -> None:
         """Add the fields of one event. `dropped` is the highest version of its shape that `add` skips, or -1."""
-        remaining_leaves = leaves(event.value)
-        for steps, value in islice(remaining_leaves, LEAVES):
+        remaining_leaves = flagged_leaves(event.value)
+        for steps, value, flag in islice(remaining_leaves, LEAVES):
             if (kind := _kind(value)) is None or not _is_storable(steps):
                 continue
             field = self.fields.setdefault((event_type, steps, kind), _Field())
-            field.samples.append(Sample(*event[:4], number_in(value) if kind == "number" else value))
+            field.samples.append(Sample(*event[:4], number_in(value) if kind == "number" else value, flag))
             field.samples.sort(reverse=True)
             field.dropped = max(field.dropped, dropped)
             if len(field.samples) > KEPT_VALUES:
@@ -170,6 +177,37 @@ class Indexed(NamedTuple):
     fields: FieldIndex
     cost: int
     is_complete: bool
+
+
+def flagged_leaves(data: Any) -> Iterator[tuple[FieldPath, Any, Flag | None]]:
+    """Yield the path, the value and the bad flag of each field in `data`.
+
+    A flag in place of a reading does not name its field. So it comes as a null with a path from `paths_of_absence`.
+    """
+    flagged = [*_flagged_objects(data, ())]
+    for steps, beside in flagged:
+        for key in (_GATEWAY_VALUE, _ANY_FIELD):
+            if flag := flag_instead_of(key, beside):
+                yield (*steps, _ABSENCE, key), None, flag
+    for steps, value in leaves(data):
+        yield steps, value, flag_of(data, steps) if flagged else None
+
+
+def paths_of_absence(steps: FieldPath) -> list[FieldPath]:
+    """Return the paths under which `flagged_leaves` yields the flags that stand in place of a field."""
+    return [
+        (*parents, _ABSENCE, _GATEWAY_VALUE if key in GATEWAY_VALUES else _ANY_FIELD)
+        for parents, key in places(steps)
+    ]
+
+
+def _flagged_objects(data: Any, steps: FieldPath) -> Iterator[tuple[FieldPath, dict[Any, Any]]]:
+    if isinstance(data, dict) and has_bad_flag(data):
+        yield steps, data
+    children = data.items() if isinstance(data, dict) else enumerate(data) if isinstance(data, list) else ()
+    for key, each in islice(children, LEAVES):
+        if isinstance(each, (dict, list)) and len(steps) < _DEPTH:
+            yield from _flagged_objects(each, (*steps, str(key)))
 
 
 def is_blank(value: Any) -> bool:

@@ -5,8 +5,9 @@ events, and the field index adds a few older ones. `_described` then judges each
 
 1. It chooses the field's kind: number, boolean or text. Ids, times and constant labels are left out, unless the caller
    needs them.
-2. It takes the *usable* samples, which are those of that kind. The newest is the latest value, so a sensor that sends
-   21.5 and then "error" still shows 21.5, with `unusable_since_us`.
+2. It takes the *usable* samples, which are those of that kind that have not failed. The newest is the latest value,
+   so a sensor that sends
+   21.5 and then "error" or -127 still shows 21.5, with `unusable_since_us`.
 3. It decides whether the field is *resting*: silent because nothing changes, like the power of a plug that is off.
 4. It finds the field's *pace*: the usual time between its readings, and whether they keep to it. A *radio* is a sender
    whose packets are repeated or lost, and its pace allows for that.
@@ -23,20 +24,31 @@ events, and the field index adds a few older ones. `_described` then judges each
 
 from __future__ import annotations
 
+import math
 import re
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from itertools import groupby, islice, pairwise
-from typing import Any, Final, Literal, NamedTuple
+from typing import Annotated, Any, Final, Literal, NamedTuple
 
 import msgspec
 
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.names import DEVICE_REPORTS
+from shoal.model.series.judgement import FieldRules, Verdict, judge
 from shoal.model.series.roll_ups import Reader, RollUp, path_of, plain_name
 from shoal.model.series.runs import NEAR_ZERO
-from shoal.model.series.series import field_name, field_path, is_index, leaves, number_in, state_in
-from shoal.sensors.latest.field_index import KEPT_VALUES, LEAVES, FieldIndex, FieldKey, Sample, is_blank
+from shoal.model.series.series import FieldPath, field_name, field_path, is_index, number_in, state_in
+from shoal.sensors.latest.field_index import (
+    KEPT_VALUES,
+    LEAVES,
+    FieldIndex,
+    FieldKey,
+    Sample,
+    flagged_leaves,
+    is_blank,
+    paths_of_absence,
+)
 from shoal.sensors.latest.pace import BURST_US, Times, field_pace, median_pace
 from shoal.sensors.latest.radio import COPY_US, Radio, radio_of
 from shoal.types import timestamp
@@ -63,13 +75,16 @@ class LatestField(msgspec.Struct, frozen=True):
     field: str
     type: str
     kind: Kind
-    value: float | bool | str
+    # NaN, which is null in JSON, says that all readings have failed.
+    value: Annotated[float | bool | str, msgspec.Meta(extra_json_schema={"anyOf": [{"type": "null"}]})]
     epoch_us: int
     interval_us: int | None
     regular: bool
     resting: bool | msgspec.UnsetType = msgspec.UNSET
     unusable_since_us: int | msgspec.UnsetType = msgspec.UNSET
     lossy: bool | msgspec.UnsetType = msgspec.UNSET
+    failed: bool | msgspec.UnsetType = msgspec.UNSET
+    retained: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class LatestStream(msgspec.Struct, frozen=True):
@@ -84,6 +99,25 @@ class LatestStream(msgspec.Struct, frozen=True):
     sampled: bool = False
     lost: int | msgspec.UnsetType = msgspec.UNSET
     incomplete: Incomplete | msgspec.UnsetType = msgspec.UNSET
+
+
+class Wanted(NamedTuple):
+    """How to read the fields of a stream.
+
+    Those in `needed` count even if they look like ids, times or constant labels. `retained` has the positions of events
+    that came from a broker's retained messages.
+    """
+
+    stream_id: str = ""
+    needed: Container[str] = ()
+    rules: Callable[[FieldPath], FieldRules] = lambda _: FieldRules()
+    retained: Container[int] = ()
+
+    def judge(self, key: FieldKey) -> Callable[[Sample], Verdict]:
+        """Return the function that judges the samples of a field."""
+        rules = self.rules(key[1])
+        quantity = rules.quantity(self.stream_id, *key)
+        return lambda sample: judge(number_in(sample.value), sample.flag, quantity, rules.sieve)
 
 
 class _Sender(NamedTuple):
@@ -106,34 +140,36 @@ def unreadable_stream(stream_id: str, version: int) -> LatestStream:
 def latest_fields(
     recent: Iterable[tuple[str, Sample]],
     index: FieldIndex,
-    needed: Container[str] = (),
+    wanted: Wanted,
     mean_us: float = 0,
     history_us: Times = (),
 ) -> list[LatestField]:
     """Return the latest values of the data fields that hold a number or a state.
 
     `recent` has the type and data of the stream's newest events, newest first. `index` adds the values of other events.
-    The fields in `needed` are returned even if they look like ids, times or constant labels. `mean_us` is the
-    mean interval of all the stream's events, if they cover more than a day. `history_us` has the times of more of the
-    newest events, as many as `packets_to_judge` asks for.
+    `mean_us` is the mean interval of all the stream's events, if they cover more than a day. `history_us` has the times
+    of more of the newest events, as many as `packets_to_judge` asks for.
     """
     values: dict[FieldKey, dict[int, Sample]] = defaultdict(dict)
     # This becomes the time and position of the oldest recent event. The samples from there on count as recent.
     oldest = (0, 0)
     times_us = []
     has_reports = False
-    for event_type, (time_us, position, version, own_us, data) in recent:
+    for event_type, (time_us, position, version, own_us, data, _) in recent:
         if event_type in DEVICE_REPORTS:
             has_reports = True
             continue
         oldest = time_us, position
         times_us.append(time_us)
-        for steps, value in islice(leaves(data), LEAVES):
-            values[event_type, steps][position] = Sample(time_us, position, version, own_us, value)
+        for steps, value, flag in islice(flagged_leaves(data), LEAVES):
+            values[event_type, steps][position] = Sample(time_us, position, version, own_us, value, flag)
     if has_reports and len(times_us) < KEPT_VALUES:
         oldest = 0, 0  # The reports have displaced the recent readings, so those in the index stand in.
     for key, samples in index.samples():
         values[key].update((each.position, each) for each in samples)
+    for (event_type, steps), by_position in values.items():
+        for path in paths_of_absence(steps):
+            by_position.update(values.get((event_type, path), ()))
     ordered = {key: sorted(each.values(), reverse=True) for key, each in values.items()}
     # This is None unless the times look like those of a radio.
     radio = radio_of(history_us or (*times_us,))
@@ -144,13 +180,13 @@ def latest_fields(
         samples = ordered[key]
         # For a rare field that none of the newest events has, the latest sample counts as recent.
         recent_count = len([each for each in samples if each >= oldest]) or 1
-        if field := _described(key, samples, needed, recent_count, sender):
+        if field := _described(key, samples, wanted, recent_count, sender):
             fields.append(field)
     return fields
 
 
 def rolled_up_fields(
-    rows: Iterable[RollUp], known: Iterable[LatestField], needed: Container[str]
+    rows: Iterable[RollUp], known: Iterable[LatestField], wanted: Wanted
 ) -> list[LatestField]:
     """Return the latest values of the fields that only a stream's roll-ups still have. `rows` begin with the newest."""
     seen = {each.field for each in known}
@@ -174,7 +210,7 @@ def rolled_up_fields(
             time_us = timing.last_times_us[-1]
             samples = [Sample(time_us, 0, 0, time_us, each) for each in values]
             if field := _described(
-                (key.event_type, path_of(key.name)), samples, needed, len(samples), _Sender()
+                (key.event_type, path_of(key.name)), samples, wanted, len(samples), _Sender()
             ):
                 fields.append(field)
                 seen.add(field.field)
@@ -185,7 +221,7 @@ def rolled_up_fields(
 
 
 def _described(
-    key: FieldKey, samples: list[Sample], needed: Container[str], recent: int, sender: _Sender
+    key: FieldKey, samples: list[Sample], wanted: Wanted, recent: int, sender: _Sender
 ) -> LatestField | None:
     """Describe an event field from its values, newest first. Return None if it is not worth charting.
 
@@ -197,13 +233,17 @@ def _described(
         field_path(name, "field")
     except InvalidRequest:  # skip a field whose name cannot be used in a time series query
         return None
-    kind = _kind_of(samples, recent, is_needed=name in needed)
+    kind = _kind_of(samples, recent, is_needed=name in wanted.needed)
     if kind is None or event_type in DEVICE_REPORTS:
         return None
     usable, values = zip(*_readings(kind, samples), strict=True)
-    latest = usable[0]
-    if kind == "number" and name not in needed and _is_own_time(latest.own_us, values[0]):
+    if kind == "number" and name not in wanted.needed and _is_own_time(usable[0].own_us, values[0]):
         return None
+    # Failed readings still show the sensor's pace. If all have failed, the oldest stands in until a search finds more.
+    judged = wanted.judge(key)
+    sound = (each for each in zip(usable, values, strict=True) if not judged(each[0]).has_failed)
+    latest, value = next(sound, (usable[-1], math.nan))
+    has_failed = judged(samples[0]).has_failed
     times_us = (*[each.time_us for each in usable],)
     radio = sender.radio
     heard_us = sender.heard_us
@@ -235,14 +275,18 @@ def _described(
         name,
         event_type,
         kind,
-        values[0],
+        value,
         latest.time_us,
         pace.interval_us,
         regular=regular,
         lossy=(regular and pace.lossy) or msgspec.UNSET,
         # One or two values are too few to show that the sensor does not repeat itself.
-        resting=(resting and len(values) > 2) or msgspec.UNSET,
-        unusable_since_us=_unusable_since_us(kind, samples, latest),
+        resting=(resting and len(values) > 2 and not has_failed) or msgspec.UNSET,
+        unusable_since_us=_unusable_since_us(samples, latest)
+        if has_failed or is_unusable(kind, samples[0].value)
+        else msgspec.UNSET,
+        failed=has_failed or msgspec.UNSET,
+        retained=latest.position in wanted.retained or msgspec.UNSET,
     )
 
 
@@ -318,13 +362,11 @@ def _readings(kind: Kind, samples: list[Sample]) -> Iterator[tuple[Sample, Any]]
             yield each, value
 
 
-def _unusable_since_us(kind: Kind, samples: list[Sample], latest: Sample) -> int | msgspec.UnsetType:
+def _unusable_since_us(samples: list[Sample], latest: Sample) -> int:
     later = samples[: samples.index(latest)]
-    if not later or not is_unusable(kind, later[0].value):
-        return msgspec.UNSET
     # The result is the time of the first unusable value. If there are many, the field index may have dropped that one,
     # so the time of the last usable value stands in.
-    return later[-1].time_us if len(later) < KEPT_VALUES else latest.time_us
+    return later[-1].time_us if 0 < len(later) < KEPT_VALUES else latest.time_us
 
 
 def is_fault(value: Any) -> bool:

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
 from heapq import nlargest
 from itertools import accumulate
@@ -36,7 +36,17 @@ from msgspec import UNSET, UnsetType
 
 from shoal.model.encoding.names import DEVICE_REPORTS
 from shoal.model.lost import is_lost
-from shoal.model.rows import CLOCK_US, CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, STREAM_ID, VERSION, Row
+from shoal.model.rows import (
+    CLOCK_US,
+    CONTENT_TYPE,
+    DATA,
+    EVENT_TYPE,
+    METADATA,
+    POSITION,
+    STREAM_ID,
+    VERSION,
+    Row,
+)
 from shoal.model.series.roll_ups import RollUp
 from shoal.model.series.runs import HOLD_US
 from shoal.model.time.timestamps import EARLIEST_US, Span, happened
@@ -45,6 +55,7 @@ from shoal.sensors.latest.fields import (
     Incomplete,
     LatestField,
     LatestStream,
+    Wanted,
     latest_fields,
     rolled_up_fields,
     unreadable_stream,
@@ -83,6 +94,8 @@ RECENT_BYTES: Final = 64 * 1024
 """The maximum amount of event data that is decoded per stream, apart from what its field index needs."""
 # The tail enters a field index in steps of this many events, because a step has all its payloads decoded at once.
 _TAIL_STEP: Final = 256
+_RETAINED: Final = b'"retained":true'
+"""An MQTT input puts this into the metadata of a retained message."""
 
 
 class _Event(NamedTuple):
@@ -128,12 +141,12 @@ def latest(
     view: ScanView,
     names: Sequence[str],
     indexes: Mapping[str, Indexed],
-    needed: Mapping[str, Container[str]],
+    wanted: Mapping[str, Wanted],
 ) -> list[LatestStream]:
     """Return the latest values of each named stream that has readable events.
 
-    `indexes` has the field indexes that are cached for `view`, and the others are built here. `needed` has the
-    fields of each stream that count even if they look like ids or labels. Altered events are left out.
+    `indexes` has the field indexes that are cached for `view`, and the others are built here. `wanted` says how
+    to read each stream. Altered events are left out.
     """
     if missing := dict.fromkeys(name for name in names if name not in indexes):
         indexes = {**indexes, **update(connection, view, missing, REQUEST_STEPS)}
@@ -180,6 +193,11 @@ def latest(
         ]
         payloads |= {row[POSITION]: row[DATA] for row in rows}
     payloads |= _payloads_at(connection, [each.position for events in to_decode.values() for each in events])
+    newest_samples = (each[0] for name in heads for _, each in indexes[name].fields.samples())
+    shown = {*payloads, *(each.position for each in newest_samples)}
+    retained = _retained(connection, shown) | {
+        row[POSITION] for row in view.tail if _RETAINED in (row[METADATA] or b"")
+    }
     # Only a complete index shows that no event has a field any more, so that its value must come from the roll-ups.
     rolled_up = roll_ups.with_roll_ups(
         connection, view.roll_ups, [n for n in heads if indexes[n].is_complete]
@@ -201,10 +219,11 @@ def latest(
         # pause shows only in events that cover over a day (`HOLD_US`). For a shorter time, 0 stands for "unknown".
         mean_us = (last_us - first_us) / max(1, version - index.first) if last_us - first_us > HOLD_US else 0
         recent = (_decoded(each, payloads[each.position]) for each in to_decode[name])
-        fields = latest_fields(recent, index, needed.get(name, ()), mean_us, histories.get(name, ()))
+        how = wanted[name]._replace(retained=retained)
+        fields = latest_fields(recent, index, how, mean_us, histories.get(name, ()))
         heard_us.extend(each.epoch_us for each in fields)
         if name in rolled_up:
-            fields += _rolled_up(connection, view, name, fields, needed.get(name, ()))
+            fields += _rolled_up(connection, view, name, fields, how)
         # Roll-ups date the stream only if no reading does, and a device's reports only if nothing else does.
         time_us = max(heard_us or [each.epoch_us for each in fields] or [last_us])
         incomplete = _incomplete(indexes[name]._replace(fields=index), is_damaged=name in damaged)
@@ -229,10 +248,10 @@ def _rolled_up(
     view: ScanView,
     name: str,
     known: Sequence[LatestField],
-    needed: Container[str],
+    wanted: Wanted,
 ) -> list[LatestField]:
     with closing(roll_ups.rows(connection, view.roll_ups, name, backward=True)) as rows:
-        return rolled_up_fields((RollUp(*row.key, row.end_us, row.data) for row in rows), known, needed)
+        return rolled_up_fields((RollUp(*row.key, row.end_us, row.data) for row in rows), known, wanted)
 
 
 def _with_altered(connection: apsw.Connection, view: ScanView) -> set[str]:
@@ -250,6 +269,11 @@ def _payloads_at(connection: apsw.Connection, positions: Sequence[int]) -> dict[
     sql = f"SELECT json_group_array(json_array(e.position, hex(e.data))) FROM {LISTED}"  # noqa: S608 - constants
     rows = json.loads(scalar(connection, sql, positions=json.dumps(positions)))
     return {position: bytes.fromhex(data) for position, data in rows}
+
+
+def _retained(connection: apsw.Connection, positions: Iterable[int]) -> set[int]:
+    sql = f"SELECT json_group_array(e.position) FROM {LISTED} WHERE instr(e.metadata, :mark)"  # noqa: S608 - constants
+    return {*json.loads(scalar(connection, sql, positions=json.dumps([*positions]), mark=_RETAINED))}
 
 
 def _decoded(event: _Event, data: bytes) -> tuple[str, Sample]:

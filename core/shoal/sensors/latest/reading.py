@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container, Mapping, Sequence
+import math
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from shoal.errors import DatabaseCorrupt
-from shoal.model.descriptions.index import DescriptionIndex
+from shoal.model.descriptions.index import rules_in
 from shoal.model.descriptions.types import Override
-from shoal.model.series.series import Fields, SeriesQuery, field_path
+from shoal.model.series.series import Fields, SeriesQuery, Value, field_path
 from shoal.sensors import home_assistant
 from shoal.sensors.latest.field_index import FieldIndex, Indexed
-from shoal.sensors.latest.fields import LatestStream, unreadable_stream
+from shoal.sensors.latest.fields import LatestStream, Wanted, unreadable_stream
 from shoal.sensors.latest.index_cache import cached_indexes
 from shoal.sensors.latest.query import latest
 from shoal.sensors.shown import ShownStream, needed_fields, shown
@@ -47,74 +49,72 @@ async def read_latest(
         name: (await home_assistant.completed(store, index.described(name)), overrides.get(name, Override()))
         for name in stream_ids
     }
-    needed = {name: {*needed_fields(*each), *watched} for name, each in descriptions.items()}
-    found = await latest_values(store, stream_ids, scope, needed, apply_overrides=apply_overrides)
+    wanted = {
+        name: Wanted(name, {*needed_fields(*each), *watched}, partial(rules_in, *each))
+        for name, each in descriptions.items()
+    }
+    found = await latest_values(store, stream_ids, scope, wanted)
     return await asyncio.to_thread(lambda: [shown(each, *descriptions[each.stream_id]) for each in found])
 
 
 async def latest_values(
-    store: LocalStore,
-    stream_ids: Sequence[str],
-    scope: Scope,
-    needed: Mapping[str, Container[str]] | None = None,
-    *,
-    apply_overrides: bool = True,
+    store: LocalStore, stream_ids: Sequence[str], scope: Scope, wanted: Mapping[str, Wanted] | None = None
 ) -> list[LatestStream]:
-    """Return the latest values of the given streams. Raises Timeout, TooBusy.
-
-    The ids must come from `LocalScans.stream_ids`. `needed` has the fields of each stream that count even if they
-    look like ids or labels. `apply_overrides` leaves out the readings that overrides take out.
-    """
-    found = await _readable(store, stream_ids, scope, needed or {})
-    if not apply_overrides:
-        return found
-    index = await store.descriptions.index()
-    return [
-        await _mended(store, each, index, scope) if each.stream_id in index.overrides else each
-        for each in found
-    ]
+    """Return the latest values of streams that `LocalScans.stream_ids` has found. Raises Timeout, TooBusy."""
+    wanted = wanted or {name: Wanted(name) for name in stream_ids}
+    found = await _readable(store, stream_ids, scope, wanted)
+    return [await _mended(store, each, wanted[each.stream_id], scope) for each in found]
 
 
-async def _mended(
-    store: LocalStore, stream: LatestStream, index: DescriptionIndex, scope: Scope
-) -> LatestStream:
-    """Replace each value that is taken out by the last one that is not, however long ago that was."""
+async def _mended(store: LocalStore, stream: LatestStream, wanted: Wanted, scope: Scope) -> LatestStream:
+    """Replace each value that has failed or is ignored by the last one that counts, however long ago that was."""
     fields = []
     for field in stream.fields:
         path = field_path(field.field, "field")
-        sieve = index.sieve(stream.stream_id, path)
-        # A sieve rejects a value that lies in an ignored period, or that is invalid: outside the owner's limits.
-        if sieve is None or not sieve.rejects(field.epoch_us, field.value):
+        has_value = not (isinstance(field.value, float) and math.isnan(field.value))
+        if has_value and not (
+            (sieve := wanted.rules(path).sieve) and sieve.rejects(field.epoch_us, field.value)
+        ):
             fields.append(field)
             continue
-        wanted = Fields(path, states=field.kind == "text")
-        # This range begins just after the rejected value, so `preceding` searches backward from that value.
-        query = SeriesQuery(field.type, stream.stream_id, wanted, field.epoch_us + 1, None, 1)
+        # This range begins just after the value, so `preceding` searches backward from that value.
+        query = SeriesQuery(
+            field.type,
+            stream.stream_id,
+            Fields(path, states=field.kind == "text"),
+            field.epoch_us + 1,
+            None,
+            1,
+        )
         try:
             preceding = await store.scans.preceding(query, scope)
         except DatabaseCorrupt:
             stream = replace(stream, incomplete="damaged")
             preceding = NOTHING
         stream = replace(stream, sampled=stream.sampled or preceding.sampled)
-        # There is at most one point. Without one, the field has no usable value, and is left out.
-        for time_us, _, value in (each.last for each in preceding.points.values()):
-            usable = replace(field, value=bool(value) if field.kind == "boolean" else value, epoch_us=time_us)
+        # There is at most one point. Without one, only a field that has failed is listed, to say just that.
+        never = Value(min(stream.first_epoch_us, field.epoch_us), 0, math.nan)
+        time_us, _, value = next((each.last for each in preceding.points.values()), never)
+        if preceding.points and field.kind == "boolean":
+            value = bool(value)
+        if preceding.points or field.failed:
+            since_us = field.unusable_since_us if has_value else time_us
             fields.append(
-                replace(usable, unusable_since_us=time_us) if sieve.is_invalid(field.value) else usable
+                replace(field, value=value, epoch_us=time_us, unusable_since_us=since_us, retained=UNSET)
             )
     return replace(stream, fields=fields)
 
 
 async def _readable(
-    store: LocalStore, stream_ids: Sequence[str], scope: Scope, needed: Mapping[str, Container[str]]
+    store: LocalStore, stream_ids: Sequence[str], scope: Scope, wanted: Mapping[str, Wanted]
 ) -> list[LatestStream]:
     """Read the latest values. After damage, try each stream alone, and then only its newest events."""
-    read = partial(_read, store, scope, needed)
+    read = partial(_read, store, scope, wanted)
     # The reader has reported the damage. It must not hide the other streams.
     with suppress(DatabaseCorrupt):
         return await read(stream_ids, indexed=True)
     if len(stream_ids) != 1:
-        return [each for name in stream_ids for each in await _readable(store, [name], scope, needed)]
+        return [each for name in stream_ids for each in await _readable(store, [name], scope, wanted)]
     with suppress(DatabaseCorrupt):
         return [replace(each, incomplete="damaged") for each in await read(stream_ids, indexed=False)]
     head = await find_head(store.scans.context, stream_ids[0])
@@ -124,7 +124,7 @@ async def _readable(
 async def _read(
     store: LocalStore,
     scope: Scope,
-    needed: Mapping[str, Container[str]],
+    wanted: Mapping[str, Wanted],
     stream_ids: Sequence[str],
     *,
     indexed: bool,
@@ -139,4 +139,4 @@ async def _read(
             indexes = await cached_indexes(store, stream_ids)
         else:
             indexes = dict.fromkeys(stream_ids, Indexed(FieldIndex(), 0, is_complete=False))
-        return await context.reader.run(latest, view, stream_ids, indexes, needed)
+        return await context.reader.run(latest, view, stream_ids, indexes, wanted)

@@ -8,25 +8,22 @@ from __future__ import annotations
 import json
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
-from itertools import accumulate, chain, compress, islice, repeat
+from itertools import accumulate, chain, compress, islice
 from operator import itemgetter, not_
 from typing import Any, Final, NamedTuple
 
 import apsw
 import msgspec
 
-from shoal.model.rows import CONTENT_TYPE, DATA, POSITION
-from shoal.model.series.blocks import Values, sorted_values
+from shoal.model.rows import CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, STREAM_ID
+from shoal.model.series.blocks import Values
+from shoal.model.series.extraction import Batch, Collector
 from shoal.model.series.series import (
-    ABSENT,
     FIELD_BYTES,
-    FieldPath,
     Fields,
     Series,
     SeriesQuery,
     numeric_fields,
-    value_at,
 )
 from shoal.model.time.timestamps import ALWAYS, Span, happened
 from shoal.storage.extents import (
@@ -105,15 +102,11 @@ def _batches(connection: apsw.Connection, positions: list[int]) -> Iterator[list
 
 def tail_values(view: ScanView, fields: Fields) -> Values:
     """Return the values of the recent events that are only in memory."""
-    # `fields` begins with three paths: those of the value, the minimum and the maximum.
-    columns: tuple[list[Any], ...] = [], [], []
-    for row in view.tail:
-        data = decode_payload(row[DATA], row[CONTENT_TYPE])
-        for column, path in zip(columns, fields[:3], strict=True):
-            if path is not None:
-                column.extend(_values_at([data], path))
-    found = Values([*map(happened, view.tail)], [row[POSITION] for row in view.tail], *columns)
-    return sorted_values(found, states=fields.states)
+    tail = view.tail
+    data = [decode_payload(row[DATA], row[CONTENT_TYPE]) for row in tail]
+    collector = Collector(fields)
+    collector.add(Batch(data, [row[STREAM_ID] for row in tail], [row[EVENT_TYPE] for row in tail]))
+    return collector.values([*map(happened, tail)], [row[POSITION] for row in tail])
 
 
 def _explained(
@@ -186,35 +179,17 @@ def read_rows(
 
 def read_values(connection: apsw.Connection, rows: Rows, wanted: Sequence[Fields]) -> list[Values]:
     """Return the sorted values of each of the `wanted` fields. Each event is decoded once for all of them."""
-    positions, times_us, *_, costs, texts = rows
-    # Each of `wanted` has three paths, and so gets three columns: the value, the minimum and the maximum.
-    paths = [path for fields in wanted for path in fields[:3]]
-    columns: list[list[Any]] = [[] for _ in paths]
+    positions, times_us, streams, _, types, costs, texts = rows
+    collectors = [*map(Collector, wanted)]
     # This yields (position, data) for each event whose text is empty, in the order in which the loop meets them.
     read_singly = data_at(connection, [*compress(positions, map(not_, texts))])
     cumulative_bytes = [*accumulate(costs)]
     start = 0
     while start < len(texts):
-        batch = texts[start : bisect_right(cumulative_bytes, cumulative_bytes[start] + _DECODED_BYTES)]
-        start += len(batch)
-        data = [msgspec.json.decode(text) if text else next(read_singly)[1] for text in batch]
-        for column, path in zip(columns, paths, strict=True):
-            if path is not None:
-                column.extend(_values_at(data, path))
-    return [
-        sorted_values(Values(times_us, positions, *columns[3 * at : 3 * at + 3]), states=fields.states)
-        for at, fields in enumerate(wanted)
-    ]
-
-
-def _values_at(data: list[Any], path: FieldPath) -> list[Any]:
-    """Return the field's value in each item of `data`. Objects and arrays are `ABSENT`, so none stays in memory."""
-    # This is a fast path for a top-level field, which needs no loop in Python.
-    if len(path) == 1:
-        with suppress(TypeError):  # some data is not an object
-            found = [*map(dict.get, data, repeat(path[0]), repeat(ABSENT))]
-            if {*map(type, found)} <= {float, int, bool, str, type(None), type(ABSENT)}:
-                return found
-    return [
-        ABSENT if isinstance(value := value_at(each, path, ABSENT), dict | list) else value for each in data
-    ]
+        part = slice(start, bisect_right(cumulative_bytes, cumulative_bytes[start] + _DECODED_BYTES))
+        start = part.stop
+        data = [msgspec.json.decode(text) if text else next(read_singly)[1] for text in texts[part]]
+        batch = Batch(data, streams[part], types[part])
+        for collector in collectors:
+            collector.add(batch)
+    return [collector.values(times_us, positions) for collector in collectors]

@@ -289,7 +289,8 @@ def _key(history: str, scope: Scope, query: SeriesQuery) -> bytes:
 
     The key includes the token's scope, so that a cached summary never includes streams that the token may not read.
     """
-    fields = [interpretations(each) if isinstance(each, tuple) else each for each in query.fields]
+    *paths, states, codes = query.fields
+    fields = [*(each and interpretations(each) for each in paths), states, codes]
     return sha256(json.dumps([history, query.event_type, query.stream_id, fields, scope]).encode()).digest()
 
 

@@ -35,7 +35,7 @@ RETRY_MS: Final = 600_000
 """After a disk error, how long to wait before using the summaries file again."""
 BLOCK_VALUES: Final = 256
 
-_NAME: Final = "series-4.db"
+_NAME: Final = "series-5.db"
 """The name of the cache file. Increase its number whenever the stored format or its meaning changes.
 
 Cache files with any other name are deleted.

@@ -14,6 +14,7 @@ class SeriesPoint(msgspec.Struct, frozen=True, gc=False):
     since 1970. `last_epoch_us` is the time of `last`. `increase` is None unless it was requested and the series is
     exact. `mean` is None if the sum is too large for a float. `time_mean` weights each value by how long it held. It
     is None in the same cases as `increase`, and also if the point includes a roll-up from before feature level 5.
+    Both means are None for a direction whose readings span more than half a turn.
 
     `reset` says whether the counter fell in this interval, and is assumed to have begun again at 0. It is None without
     an `increase`.
@@ -40,7 +41,7 @@ class Series(msgspec.Struct, frozen=True, kw_only=True):
     - `rolled_up_until` and `roll_up_us` are set if the intervals are finer than the roll-ups or not aligned with them.
       Before that time, the series is only as detailed as intervals of that length.
     - `lost` is the number of events that damage has destroyed, and that could have had values.
-    - `ignored` is the number of readings that the overrides `valid` and `ignore` have taken out.
+    - `ignored` is the number of readings that have failed, or that the overrides `valid` and `ignore` have taken out.
     - If the range has events but none has a number in the field, `events_without_value` is their number, and
       `numeric_fields` suggests other fields.
     """

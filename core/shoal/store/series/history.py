@@ -2,8 +2,8 @@
 
 A stream can *continue* an earlier one, as when a sensor was replaced. Each such stream is a *source* (`HistoryPart`),
 and counts only until the first reading of a newer source. For example, if the old stream has readings from January to
-June and the new one begins in May, the history takes January to April from the old one. A source's `sieve` says which
-of its readings the owner has taken out.
+June and the new one begins in May, the history takes January to April from the old one. A source's `rules` say which
+of its readings have failed or were taken out.
 
 `History.of` finds these spans of time. `series` then reads each source with the same intervals, and joins the results.
 `before` and `after` read what lies just outside the range, which increases and time means depend on. Those two measures
@@ -19,17 +19,22 @@ point and neither measure, which is the cheapest way to learn when its readings 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from functools import reduce
 from typing import Final, NamedTuple
 
+from shoal.model.series.judgement import FieldRules
 from shoal.model.series.measures import may_begin_asleep
-from shoal.model.series.runs import HOLD_US, SHORT_READINGS
-from shoal.model.series.series import Series, SeriesQuery
-from shoal.model.series.sieve import Sieve
+from shoal.model.series.outages import LOOK_US, Pause, Pauses, allowed_us, is_suspect
+from shoal.model.series.quantities import is_bare, quantity_named
+from shoal.model.series.runs import HOLD_US, SHORT_READINGS, Run
+from shoal.model.series.series import FieldPath, Series, SeriesQuery
 from shoal.model.time.timestamps import ALWAYS, EARLIEST_US, LATEST_US, Span
 
 NOTHING: Final = Series({}, 1, sampled=False)
+_NO_PAUSE: Final = Span(EARLIEST_US, EARLIEST_US)
+"""The `ends` of a query whose last pause is of no interest."""
 _LOOK_US: Final = (60 * 10**6, 3_600 * 10**6, 3 * 86_400 * 10**6, 200 * 86_400 * 10**6, 2**62)
 """The successively longer periods in which to look for the values next to a range. Short ones read fewer events."""
 
@@ -42,7 +47,7 @@ class HistoryPart(NamedTuple):
 
     event_type: str | None
     stream_id: str | None
-    sieve: Sieve | None
+    rules: FieldRules
     span: Span = ALWAYS
 
     def part_of(self, query: SeriesQuery) -> SeriesQuery:
@@ -50,7 +55,22 @@ class HistoryPart(NamedTuple):
         # Only the end needs a limit, because the span begins no later than the source's first reading.
         if self.span.until_us < query.span(ALWAYS).until_us:
             query = query._replace(until_us=self.span.until_us)
-        return query._replace(event_type=self.event_type, stream_id=self.stream_id, sieve=self.sieve)
+        return query._replace(
+            event_type=self.event_type,
+            stream_id=self.stream_id,
+            fields=query.fields._replace(codes=self._codes(query.fields.value)),
+            sieve=self.rules.sieve,
+            pace_us=self.rules.pace_us,
+        )
+
+    def _codes(self, path: FieldPath) -> tuple[float, ...] | None:
+        """Return None if the rules leave the field's codes as they are, so that the same summaries serve."""
+        if not (self.rules.declared or self.rules.has_valid):
+            return None
+        named = quantity_named(self.stream_id or "", "", path)
+        codes = self.rules.quantity(self.stream_id or "", "", path).codes
+        # The event type may name the quantity of a bare value.
+        return None if codes == named.codes and (named.is_known or not is_bare(path)) else codes
 
 
 class History(NamedTuple):
@@ -116,6 +136,7 @@ class History(NamedTuple):
             first, *others = (mark for mark in runs[min(runs)] if mark.time_us >= source.span.since_us)
             # This source is another meter, so the step from the previous source's last reading is no increase.
             runs[min(runs)] = (first._replace(is_first=True), *others)
+            found = found._replace(pauses=found.pauses._replace(first_us=found.first_us))
         return found._replace(runs=runs)
 
     async def before(self, query: SeriesQuery, *later: Series) -> Series:
@@ -125,10 +146,49 @@ class History(NamedTuple):
         """
         if query.since_us is None or query.since_us == EARLIEST_US:
             return NOTHING
-        # A value holds for at most `HOLD_US`, so an older one cannot affect a time mean.
-        lengths = (*_LOOK_US[:2], HOLD_US) if query.time_mean and not query.increase else _LOOK_US
+        lengths: Sequence[int] = _LOOK_US
+        if query.time_mean and not query.increase:
+            # A value that is older than it can hold does not affect a time mean.
+            pace_us = self.sources[-1].rules.pace_us
+            shorter = (each for each in _LOOK_US[:2] if each > _spacing_us(later[0]))
+            lengths = (*shorter, max(HOLD_US, allowed_us(pace_us or 0)))
         spans = [Span(max(EARLIEST_US, query.since_us - each), query.since_us - 1) for each in lengths]
-        return await self._nearest(query, spans, later if query.increase else ())
+        return await self._nearest(query._replace(ends=_NO_PAUSE), spans, later if query.increase else ())
+
+    async def pauses(self, query: SeriesQuery, series: Series, earlier: Run, ends: Span) -> Pauses | None:
+        """Judge the pauses that reach beyond the range of a series. None says that only a sample was to be had.
+
+        `earlier` is the run before the range, and the last pause ends within `ends`. More readings are read only if a
+        pause is suspect.
+        """
+        pauses = series.pauses
+        pace_us = self.sources[-1].rules.pace_us
+        end_us = ends.since_us
+        latest_us = min(ends.until_us, end_us + max(HOLD_US, allowed_us(pace_us or 0)))
+        if end_us < latest_us and pauses.ended(latest_us) != pauses.ended(end_us):
+            spans = [
+                Span(end_us + 1, min(latest_us, end_us + each)) for each in (*_LOOK_US[:2], _LOOK_US[-1])
+            ]
+            following = await self._nearest(query._replace(increase=False, ends=_NO_PAUSE), spans)
+            if following.sampled:
+                return None
+            end_us = max(end_us, following.pauses.first_us or latest_us)
+        if not earlier or query.since_us is None:
+            return pauses.ended(end_us)
+        # A range without readings has only the pause that began before it.
+        first = Pause(earlier[-1].time_us, pauses.first_us or end_us, earlier[-1].value)
+        if pace_us is not None:
+            return Pauses(pace_us, last=None if math.isnan(first.value) else first).then(pauses).ended(end_us)
+        is_first_suspect = abs(first.value) > 0 and is_suspect(
+            first.until_us - first.since_us, _spacing_us(series)
+        )
+        if not (is_first_suspect or pauses.ended(end_us).unjudged):
+            return pauses.ended(end_us)
+        span = Span(max(EARLIEST_US, first.since_us - LOOK_US), query.since_us - 1)
+        lead = await self.series(
+            query._replace(points=1, every=None, increase=False, looks_back=True, ends=None, **span._asdict())
+        )
+        return None if lead.sampled else lead.pauses._replace(judged=()).then(pauses).ended(end_us)
 
     async def after(self, query: SeriesQuery, end_us: int) -> Series:
         """Return what follows a series that ends at `end_us`, and can end its last value or show it to be false."""
@@ -161,6 +221,14 @@ class History(NamedTuple):
             if found.sampled or (has_enough and not may_begin_asleep(found, later)):
                 break
         return found
+
+
+def _spacing_us(series: Series) -> float:
+    """Return the mean time between the readings of a series, or 0 if it has too few to tell."""
+    count = sum(each.events for each in series.points.values())
+    if count <= SHORT_READINGS or series.first_us is None:
+        return 0
+    return (max(each.last.clock_us for each in series.points.values()) - series.first_us) / (count - 1)
 
 
 async def _read(step: Step, query: SeriesQuery, *, only_start: bool = False) -> Series:

@@ -217,7 +217,7 @@ def _print_csv(stream_id: str, found: Series, measures: dict[str, bool], *, has_
 
 
 def _remarks(found: Series, field: str) -> Iterator[str]:
-    if not found.points:
+    if not (found.points or found.ignored):
         others = f"; there are numbers in {', '.join(found.numeric_fields)}" if found.numeric_fields else ""
         yield f"no event of that time has a number in {field}{others}"
     if found.rolled_up_until is not None and found.roll_up_us is not None:
@@ -231,6 +231,6 @@ def _remarks(found: Series, field: str) -> Iterator[str]:
             "sent false zeros, the increase after them is too high: see `shoal manual reference/series`"
         )
     if found.ignored:
-        yield f"overrides take out {found.ignored:,} of the readings"
+        yield f"{found.ignored:,} of the readings are left out, because they have failed or an override takes them out"
     if found.lost:
         yield f"warning: {found.lost:,} events that damage has destroyed could have had values"

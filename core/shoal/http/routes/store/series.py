@@ -31,10 +31,10 @@ from shoal.http.protocol.params import (
     Until,
 )
 from shoal.http.protocol.routing import Response, RouteTable
-from shoal.model.descriptions.overrides import FieldChange, changed_field, sieve_of
+from shoal.model.descriptions.overrides import FieldChange, changed_field
+from shoal.model.descriptions.types import FieldOverride
 from shoal.model.encoding.names import check_event_type, check_text
 from shoal.model.series.series import Fields, Intervals, Series, SeriesQuery, field_path
-from shoal.model.series.sieve import Sieve
 from shoal.model.time.timestamps import Span, parse_timestamp
 from shoal.store.api.series_request import calendar, local_time
 from shoal.store.common.ports import Scope, StreamSearch
@@ -75,8 +75,8 @@ class SeriesRead(ReadQuery, frozen=True, kw_only=True):
     `every`, such as `15m`, `1h`, `1d`, `1w` or `1mo`, replaces `points` by at most 50,000 intervals of the calendar in
     `zone`, which is UTC by default. `offset`, such as `6h`, `5h45m` or `-2h`, moves their starts on that zone's clock.
     `increase` adds how much a counter grew in each interval.
-    `time_mean` adds the mean in which each value counts until the next reading, and for 25 hours at most.
-    `preview` is JSON with a field's `valid` or `ignore`, and shows the series of `stream` as if they were saved.
+    `time_mean` adds the mean in which each value counts until the next reading or an outage.
+    `preview` is JSON with a field's overrides, such as `valid`, and shows the series of `stream` as if they were saved.
 
     With `stream_pattern`, the response has a series for each of up to `limit` streams, beginning after the id `after`.
     `format=csv` is the same as `Accept: text/csv`. `bom` begins the table with the byte-order mark that Excel needs.
@@ -111,6 +111,7 @@ class SeriesPoint(msgspec.Struct, frozen=True, gc=False):
     `time` is the start of the interval, and `epoch_us` is the same time in microseconds since 1970. `last_epoch_us` is
     the time of the last value. In a series of text values, the values are compared as text, and there is no mean.
     `increase` and `time_mean` appear on request, unless the series is sampled. Old roll-ups have no `time_mean`.
+    A direction has neither mean if its readings span more than half a turn.
     `reset` comes with `increase`, and says whether the counter fell and is assumed to have begun again at 0.
     """
 
@@ -139,7 +140,7 @@ class SeriesPoints(msgspec.Struct, frozen=True, kw_only=True):
     """A time series, with a point for each interval that has values.
 
     If `sampled` is true, only a sample of the events was read. `lost` appears if damage has destroyed events that
-    could have had values, and is their number. `ignored` counts the readings that overrides have taken out.
+    could have had values, and is their number. `ignored` counts the readings that have failed or were taken out.
     The increases were measured between the readings at `increase_from_us` and `increase_until_us`.
     With `time_mean`, `gaps_from_us` has the times from which there was no value until the next reading.
 
@@ -189,13 +190,12 @@ async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
     checked = checked._replace(every=await calendar(query.every, query.zone, query.offset))
     check_series(checked)
     call.check_stream(query.stream)
-    if query.preview is not None:
-        checked = checked._replace(sieve=await _previewed(call, checked, query.preview))
+    preview = None if query.preview is None else await _previewed(call, checked, query.preview)
     scope = Scope(call.access.patterns, call.access.names_system(query.stream or query.stream_pattern))
     in_csv = call.media == CSV or query.format == "csv"
     lost = await call.store.scans.lost(scope, query.stream, query.stream_pattern)
     if query.stream_pattern is None:
-        one = _with_lost(await _series(call, checked, scope, previous=query.previous), lost)
+        one = _with_lost(await _series(call, checked, scope, preview, previous=query.previous), lost)
         return (
             await _csv(call, [one], query, checked, {}, one.lost or 0)
             if in_csv
@@ -215,8 +215,8 @@ async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
     return await _csv(call, page.series or [], query, checked, headers, page.lost or 0)
 
 
-async def _previewed(call: Call, query: SeriesQuery, change: str) -> Sieve:
-    """Return what the field's override would take out of the series after `change`, without saving anything."""
+async def _previewed(call: Call, query: SeriesQuery, change: str) -> FieldOverride:
+    """Return the field's override as it would be after `change`, without saving anything."""
     if query.stream_id is None:
         raise InvalidRequest("an override belongs to one stream: add stream=...", pointer="preview")
     try:
@@ -226,8 +226,7 @@ async def _previewed(call: Call, query: SeriesQuery, change: str) -> Sieve:
             f'write the preview like {{"valid": [-30, 60]}}: {error}', pointer="preview"
         ) from error
     stored = (await call.store.descriptions.index()).field_override(query.stream_id, query.fields.value)
-    # A sieve says which readings to leave out. An empty one leaves out none, whereas None would apply the saved one.
-    return sieve_of(changed_field(stored, sent, "preview")) or Sieve()
+    return changed_field(stored, sent, "preview")
 
 
 def _with_lost(found: SeriesPoints, lost: int) -> SeriesPoints:
@@ -235,9 +234,13 @@ def _with_lost(found: SeriesPoints, lost: int) -> SeriesPoints:
     return msgspec.structs.replace(found, lost=(found.lost or 0) + lost or UNSET)
 
 
-async def _series(call: Call, query: SeriesQuery, scope: Scope, *, previous: bool) -> SeriesPoints:
-    in_range = await call.store.scans.series(query, scope)
-    preceding = await call.store.scans.preceding(query, scope) if previous else Series({}, 1, sampled=False)
+async def _series(
+    call: Call, query: SeriesQuery, scope: Scope, preview: FieldOverride | None = None, *, previous: bool
+) -> SeriesPoints:
+    in_range = await call.store.scans.series(query, scope, preview)
+    preceding = (
+        await call.store.scans.preceding(query, scope, preview) if previous else Series({}, 1, sampled=False)
+    )
     # This is the last value before the range. Values sort by `clock_us`, which is the time of their event.
     last = max((each.last for each in preceding.points.values()), default=None)
     points = []
@@ -390,7 +393,7 @@ async def _shared_span(
         except DatabaseCorrupt as error:
             damaged[each.stream_id or ""] = error
         else:
-            # The range also covers the readings that an override has taken out, although they are in no point.
+            # The range also covers the readings that have failed or were taken out, although they are in no point.
             if outline.ignored and outline.span:
                 times += outline.span
             # An outline has at most one point, so `limit` counts streams.

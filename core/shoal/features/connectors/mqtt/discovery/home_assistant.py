@@ -28,8 +28,8 @@ from shoal.features.connectors.mqtt.discovery.values import (
     most_important,
     object_in,
 )
+from shoal.model.descriptions.entities import of_state_class
 from shoal.model.descriptions.types import FieldDescription, StreamDescription
-from shoal.sensors.home_assistant import is_counter
 
 MAX_COMPONENTS: Final = 500
 
@@ -50,6 +50,8 @@ _ABBREVIATIONS: Final = {
     "en": "enabled_by_default",
     "ent_cat": "entity_category",
     "ids": "identifiers",
+    "lrst_t": "last_reset_topic",
+    "lrst_val_tpl": "last_reset_value_template",
     "migr_discvry": "migrate_discovery",
     "mode_stat_t": "mode_state_topic",
     "mode_stat_tpl": "mode_state_template",
@@ -262,9 +264,9 @@ def _state(platform: str, entity: dict[str, Any], device_name: str | None, templ
     unit = as_text(entity.get("unit_of_measurement"))
     if quantity == "power" and unit in ("Wh", "kWh"):  # Z-Wave JS UI has called its energy meters so
         quantity = "energy"
-    return FieldDescription(
-        label, unit, quantity, counter=is_counter(state_class, quantity) if state_class else None
-    )
+    described = FieldDescription(label, unit, quantity)
+    has_last_reset = bool(entity.get("last_reset_value_template") or entity.get("last_reset_topic"))
+    return of_state_class(described, state_class, has_last_reset=has_last_reset) if state_class else described
 
 
 def _extra(extra: _Extra, entity: dict[str, Any]) -> FieldDescription:
