@@ -3,15 +3,16 @@
 The table is read twice. The first pass collects the *kinds* of values in each column (`_kind`), from which `_type`
 chooses the column's type. The second pass writes the rows.
 
-A *misfit* is a value that a double cannot hold, in a column that the user has declared as double. For example, "off" in
-the column `celsius` becomes null there, and is kept in an added column `celsius.text`.
+Numbers are doubles even if they are all whole, because readers of several files take the types of the first one.
+
+A *misfit* is a value that its column of numbers cannot hold. For example, "off" in the column `celsius` becomes null
+there, and is kept in an added column `celsius.text`.
 """
 
 from __future__ import annotations
 
 import re
 import shlex
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
 from decimal import Decimal
@@ -30,11 +31,14 @@ from shoal_host.event_files.csv_export import LOST_COLUMN, OWN_COLUMNS, EventTab
 _GROUP_CELLS: Final = 500_000
 _GROUP_BYTES: Final = 8 * 1024 * 1024
 """A row group is built in memory, and ends at this size or at `_GROUP_CELLS` cells."""
-_OWN_TYPES: Final = {"time": pa.timestamp("us", "UTC"), "version": pa.int64()}
+_OWN_TYPES: Final = dict(
+    zip(OWN_COLUMNS, (pa.timestamp("us", "UTC"), pa.string(), pa.int64(), pa.string()), strict=True)
+)
 _NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]{1,3})?")
 _INTEGERS: Final = frozenset({"int", "long", "long double"})
 _DOUBLES: Final = frozenset({"int", "float", "long double", "huge double"})
 """The kinds of values that a double holds. `_kind` explains them."""
+_NOT_NUMBERS: Final = frozenset({"str", "bool", "list", "dict"})
 
 
 def write_parquet(
@@ -42,40 +46,45 @@ def write_parquet(
 ) -> list[str]:
     """Write the table, and return notes for the user about the types of its columns.
 
-    A column gets a type that represents all its values exactly, with text as the fallback. The columns in `doubles`
-    are always doubles, and their values that a double does not represent are kept in a further column of text.
+    No value is lost: a column is text if no other type holds its numbers. The columns in `doubles` are always doubles.
     """
     kinds: dict[str, set[str]] = {name: set() for name in (*table.columns, *doubles)}
-    misfits: Counter[str] = Counter()
+    # These are the columns with a value that a double cannot hold, not even as a number that is spelled out.
+    beyond_doubles: set[str] = set()
     for row, _ in table.rows():
         for name, value in row.items():
             if value is not None:
-                kinds[name].add(_kind(value))
-        misfits.update(name for name in {*doubles} if _misfit(row.get(name)) is not None)
+                kinds[name].add(kind := _kind(value))
+                if kind not in _DOUBLES and name not in beyond_doubles and _misfit(value) is not None:
+                    beyond_doubles.add(name)
     types = {name: _OWN_TYPES.get(name) or _type(found) for name, found in kinds.items()}
     types |= dict.fromkeys(doubles, pa.float64())
-    notes = [*_notes_on_types({name: found for name, found in kinds.items() if name not in doubles})]
+    notes = [*_notes_on_text({name: kinds[name] for name in types if types[name] == pa.string()})]
     notes += (
         f"no event has a value for --double-column {_shown(name)}, so that column is empty"
         for name in dict.fromkeys(doubles)
         if not kinds[name]
     )
+    with_misfits = {name for name in beyond_doubles if types[name] == pa.float64()}
+    with_misfits |= {name for name in types if types[name] == pa.int64() and kinds[name] & _NOT_NUMBERS}
     # This maps each added column of text to the column whose misfits it keeps.
     sources: dict[str, str] = {}
-    for name, count in sorted(misfits.items()):
+    for name in sorted(with_misfits):
         text_column = f"{name}.text"
         while text_column in types:
             text_column += ".text"
         types[text_column] = pa.string()
         sources[text_column] = name
         notes.append(
-            f"a double cannot hold {count:,} of the values in the column {_shown(name)}: they are rounded or empty "
-            f"there, and unchanged in the column {_shown(text_column)}"
+            f"the values that do not fit among the numbers of the column {_shown(name)} are in the column "
+            f"{_shown(text_column)}"
         )
     schema = pa.schema(types.items())
     with pq.ParquetWriter(file, schema, compression="zstd") as writer:
         for rows in _row_groups(table):
-            writer.write_table(pa.table([_column(field, rows, sources) for field in schema], schema=schema))
+            writer.write_table(
+                pa.table([_column(field, rows, sources, types) for field in schema], schema=schema)
+            )
             advance(len(rows))
     return notes
 
@@ -103,41 +112,36 @@ def _is_printed_double(written: Decimal) -> bool:
 
 
 def _type(kinds: set[str]) -> Any:
-    if kinds == {"bool"}:
-        return pa.bool_()
-    if kinds and kinds <= _INTEGERS:
+    numbers = kinds - _NOT_NUMBERS
+    if kinds and not numbers:
+        return pa.bool_() if kinds == {"bool"} else pa.string()
+    # Integers beyond the safe range are ids or the like. That a double holds some of them is mere chance.
+    if numbers <= _INTEGERS and numbers - {"int"}:
         return pa.int64()
-    return pa.float64() if "float" in kinds and kinds <= _DOUBLES else pa.string()
+    # A column of only nulls is most likely that of a sensor which gave no reading.
+    return pa.float64() if numbers <= _DOUBLES else pa.string()
 
 
-def _notes_on_types(kinds: Mapping[str, set[str]]) -> Iterator[str]:
-    """Yield a note for each reason why columns became text, or may have another type in another file."""
+def _notes_on_text(kinds: Mapping[str, set[str]]) -> Iterator[str]:
+    """Yield a note for each reason why columns with these kinds of values became text."""
     columns: dict[str, list[str]] = {}
     for name, found in kinds.items():
-        if name not in OWN_COLUMNS and (remark := _remark(found)):
-            columns.setdefault(remark, []).append(_shown(name))
+        if found - {"str"}:
+            columns.setdefault(_remark(found), []).append(_shown(name))
     for remark, names in columns.items():
         subject = f"the column {names[0]} has" if len(names) == 1 else f"the columns {', '.join(names)} have"
         yield f"{subject} {remark.replace('NAME', names[0] if len(names) == 1 else 'NAME')}"
 
 
-def _remark(kinds: set[str]) -> str | None:
-    if _type(kinds) == pa.int64():
-        return (
-            "only whole numbers, and became integer: if other files may have fractions there, "
-            "pass --double-column NAME, or readers may round them"
-        )
-    if _type(kinds) != pa.string() or kinds == {"str"}:
-        return None
-    if kinds <= {"list", "dict"} and kinds:
+def _remark(kinds: set[str]) -> str:
+    if kinds <= {"list", "dict"}:
         return "lists or objects, and became text in JSON"
-    if not kinds:
-        cause = "only nulls"
-    elif kinds & {"str", "bool", "list", "dict"}:
-        cause = "values of several types"
-    else:
-        cause = "numbers that neither a 64-bit integer nor a double holds exactly"
-    return f"{cause}, and became text: to get numbers, pass --double-column NAME"
+    if kinds <= _NOT_NUMBERS:
+        return "values of several types, and became text"
+    return (
+        "numbers that neither a 64-bit integer nor a double holds exactly, and became text: "
+        "to get numbers, pass --double-column NAME"
+    )
 
 
 def _shown(name: str) -> str:
@@ -179,10 +183,15 @@ def _row_groups(table: EventTable) -> Iterator[list[dict[str, Any]]]:
         yield rows
 
 
-def _column(field: Any, rows: list[dict[str, Any]], sources: Mapping[str, str]) -> Any:
-    """Build a column. `sources` maps each further column of text to the column of doubles that it belongs to."""
-    values: list[Any] = [row.get(sources.get(field.name, field.name)) for row in rows]
-    if field.name in sources:
+def _column(
+    field: Any, rows: list[dict[str, Any]], sources: Mapping[str, str], types: Mapping[str, Any]
+) -> Any:
+    """Build a column. `sources` maps each further column of text to the column of numbers that it belongs to."""
+    source = sources.get(field.name)
+    values: list[Any] = [row.get(field.name if source is None else source) for row in rows]
+    if source is not None and types[source] == pa.int64():
+        values = [None if type(value) is int else value for value in values]
+    elif source is not None:
         values = [*map(_misfit, values)]
     if field.name == "time":
         values = [*map(datetime.fromisoformat, values)]
@@ -190,6 +199,8 @@ def _column(field: Any, rows: list[dict[str, Any]], sources: Mapping[str, str]) 
         values = [*map(bool, values)]  # with nulls, SQL's `WHERE NOT "$lost"` would select no row
     elif field.type == pa.float64():
         values = [*map(_double, values)]
+    elif field.type == pa.int64():
+        values = [value if type(value) is int else None for value in values]
     elif field.type == pa.string():
         values = [None if value is None else as_text(value) for value in values]
     return pa.array(values, field.type)

@@ -52,7 +52,7 @@ class _Written(NamedTuple):
     epilog=examples(
         "shoal export all.jsonl.zst",
         "shoal export freezer.jsonl --pattern 'freezer-*' --since '30d ago' --sign freezer.key",
-        "shoal export readings.parquet --type measured --double-column celsius",
+        "shoal export readings.parquet --type measured",
         "shoal export for-excel.csv --bom",
         "shoal export order.jsonl --backup ./backups --as-of 2h --pattern order-17",
     )
@@ -96,7 +96,7 @@ class _Written(NamedTuple):
     "doubles",
     multiple=True,
     metavar="NAME",
-    help="Make this Parquet column a double whatever its values are, so that several files can be read together. "
+    help="Make this Parquet column a double even if it has only text, or no event has its field. "
     "Repeat the option for each column.",
 )
 @target_options

@@ -27,16 +27,34 @@ def exported(file: Path, values: list[str], *options: str) -> tuple[Any, str]:
     return read_table(file), notes
 
 
-def test_daily_files_are_read_together_after_following_the_advice(tmp_path: Path) -> None:
-    _, notes = exported(tmp_path / "first.parquet", ["0"])
-    assert "the column mm has only whole numbers" in notes
-    assert "--double-column mm" in notes
-    (tmp_path / "days").mkdir()
-    for day, values in enumerate((["0"], [], ["null"], ["0.4"])):
-        _, notes = exported(tmp_path / f"days/{day}.parquet", values, "--double-column", "mm")
-        assert ("no event has a value for --double-column mm" in notes) == (day in {1, 2})
-        assert "whole numbers" not in notes
-    assert read_table(tmp_path / "days")["mm"].to_pylist() == [0, None, 0.4]
+@pytest.mark.parametrize(
+    ("quiet", "read"), [(["21"], [21]), (["null"], [None]), (["21", '"unavailable"'], [21, None])]
+)
+def test_a_quiet_month_does_not_change_how_the_next_one_is_read(tmp_path: Path, quiet, read) -> None:
+    exported(tmp_path / "1.parquet", quiet)
+    exported(tmp_path / "2.parquet", ["21.5", '"off"'])
+    together = read_table(tmp_path)["mm"]
+    assert (together.type, together.to_pylist()) == ("double", [*read, 21.5, None])
+
+
+def test_a_declared_column_is_a_double_in_files_without_any_number(tmp_path: Path) -> None:
+    for day, values in enumerate(([], ['"unavailable"'], ["0.4"])):
+        _, notes = exported(tmp_path / f"{day}.parquet", values, "--double-column", "mm")
+        assert ("no event has a value for --double-column mm" in notes) == (day == 0)
+    assert read_table(tmp_path)["mm"].to_pylist() == [None, 0.4]
+
+
+@pytest.mark.parametrize(("number", "kind"), [(7, "double"), (2**53 + 1, "int64"), (2**60, "int64")])
+def test_words_among_numbers_get_a_column_of_their_own(tmp_path: Path, number: int, kind: str) -> None:
+    table, notes = exported(tmp_path / "a.parquet", [str(number), '"off"', "true", "[1]", "null"])
+    assert (table["mm"].type, table["mm"].to_pylist()) == (kind, [number, None, None, None, None])
+    assert table["mm.text"].to_pylist() == [None, "off", "true", "[1]", None]
+    assert "in the column mm.text" in notes
+
+
+def test_whole_numbers_need_no_note_and_no_further_column(tmp_path: Path) -> None:
+    table, notes = exported(tmp_path / "a.parquet", ["1", "2"])
+    assert (table.column_names[4:], table["version"].type, notes) == (["mm"], "int64", "")
 
 
 @pytest.mark.parametrize("form", ["%.17g", "%.16e", "%.18e", "%.25f"])
@@ -49,14 +67,12 @@ def test_doubles_that_were_printed_with_many_digits_are_doubles(tmp_path: Path, 
 @pytest.mark.parametrize(
     ("values", "cause"),
     [
-        (["1", '"off"'], "values of several types"),
-        (["1", "true"], "values of several types"),
+        (["true", '"off"'], "values of several types"),
         (["0.5", "9007199254740993"], "numbers that neither"),
         (["0.1234567890123456789012"], "numbers that neither"),
         (["1e-400"], "numbers that neither"),
-        ([str(2**64)], "numbers that neither"),
+        ([str(2**64 + 1)], "numbers that neither"),
         (["[1]"], "lists or objects"),
-        (["null"], "only nulls"),
     ],
 )
 def test_a_column_that_had_to_become_text_is_named(tmp_path: Path, values: list[str], cause: str) -> None:
@@ -74,7 +90,7 @@ def test_what_a_double_cannot_hold_is_kept_beside_it(tmp_path: Path) -> None:
     table, notes = exported(tmp_path / "a.parquet", values, *["--double-column", "mm"] * 2)
     assert table["mm"].to_pylist() == [1, 0.4, None, None, 2**53, None]
     assert table["mm.text"].to_pylist() == [None, None, "unavailable", "false", "9007199254740993", "1e999"]
-    assert "cannot hold 4 of the values in the column mm" in notes
+    assert "in the column mm.text" in notes
 
 
 def test_an_export_is_the_table_of_a_read_with_the_same_option(tmp_path: Path) -> None:
