@@ -1,8 +1,7 @@
 """Reads the dates that have only one meaning, and lists the formats that a doubtful one may have.
 
-The order of day and month follows from how a date is written, and never from its numbers. So 13/01/2026 is as doubtful
-as 03/04/2026, and no file is read with one order in some rows and another in others. The names of months are English,
-whatever the locale is.
+A date such as 03/04/2026 gets one meaning from `with_year_first`, once the file's order of day and month is known (see
+`conventions`). The names of months are English, whatever the locale is.
 """
 
 from __future__ import annotations
@@ -36,12 +35,15 @@ _DATES: Final = [
     for form in (
         rf"{_YEAR}(?P<gap>[-/._ ]|\. )(?P<month>\d\d?)(?P=gap){_DAY}",
         rf"(?=19|20){_YEAR}(?P<month>\d\d)(?P<day>\d\d)",
-        rf"{_DAY}\. ?(?P<month>\d\d?)\. ?{_YEAR}",
         rf"{_DAY}{_GAP}*{_MONTH_NAME}{_GAP}*{_YEAR}",
         rf"{_MONTH_NAME}{_GAP}*{_DAY}{_GAP}+{_YEAR}",
         rf"{_YEAR}{_GAP}*{_MONTH_NAME}{_GAP}*{_DAY}",
     )
 ]
+DAY_AND_MONTH: Final = re.compile(
+    rf"(?<![\d:])(?P<first>\d\d?)(?P<gap>[-/.])\s*(?P<second>\d\d?)(?P=gap)\s*{_YEAR}(?!\d)"
+)
+"""Matches a date that begins with its day and its month as numbers, in either order."""
 HALF_DAY: Final = re.compile(r"(?<![a-z])([ap])\.? ?m\b\.?", _FLAGS)
 """Matches AM and PM, also with dots. The group has the first letter."""
 _CLOCK: Final = re.compile(
@@ -63,6 +65,31 @@ _ORDERS: Final = {
 }
 
 
+def fitting_orders(date: re.Match[str]) -> list[str]:
+    """Return what may come first in a match of `DAY_AND_MONTH`: "day", "month", both or neither."""
+    first, second = int(date["first"]), int(date["second"])
+    orders = (("day", first, second), ("month", second, first))
+    return [order for order, day, month in orders if 1 <= day <= 31 and 1 <= month <= 12]
+
+
+def usual_order(date: re.Match[str]) -> str | None:
+    """Return "day" for a date with dots, because hardly any country writes those with the month first."""
+    return "day" if date["gap"] == "." else None
+
+
+def with_year_first(date: re.Match[str], order: str) -> str:
+    """Return the text in which `DAY_AND_MONTH` has found `date`, with that date written as year/month/day."""
+    day, month = date.group("first", "second") if order == "day" else date.group("second", "first")
+    return f"{date.string[: date.start()]}{date['year']}/{month}/{day}{date.string[date.end() :]}"
+
+
+def is_bare_date(text: str) -> bool:
+    """Return whether `text` is just a date, in either order of day and month."""
+    date = DAY_AND_MONTH.search(text)
+    texts = [with_year_first(date, order) for order in fitting_orders(date)] if date else [text]
+    return any(map(_read_plain_date, texts))
+
+
 def read_plain_time(text: str) -> datetime | None:
     """Return the local time in a text that has a date with one meaning, and perhaps a time of day. Otherwise None."""
     if len(text) > _LONGEST_TEXT:
@@ -70,14 +97,14 @@ def read_plain_time(text: str) -> datetime | None:
     # Newer systems write a narrow space before AM and PM.
     text = " ".join(text.split())
     if (clock := _CLOCK.search(text)) is None:
-        return read_plain_date(text)
-    day = read_plain_date((text[: clock.start()] + text[clock.end() :]).strip(" ,"))
+        return _read_plain_date(text)
+    day = _read_plain_date((text[: clock.start()] + text[clock.end() :]).strip(" ,"))
     since_midnight = _since_midnight(clock)
     return None if day is None or since_midnight is None else day + since_midnight
 
 
 @lru_cache(maxsize=64)
-def read_plain_date(text: str) -> datetime | None:
+def _read_plain_date(text: str) -> datetime | None:
     """Return the start of the day, if `text` is just a date with one meaning. Otherwise None."""
     found = next(filter(None, (each.fullmatch(text) for each in _DATES)), None)
     if found is None:
@@ -91,7 +118,7 @@ def read_plain_date(text: str) -> datetime | None:
 
 def check_day_is_whole(time: str, others: Iterable[tuple[str, str]]) -> None:
     """Raise InvalidRequest if `time` is a bare date, and a time of day is among the `others`, which are named texts."""
-    if read_plain_date(time) is None:
+    if not is_bare_date(time):
         return
     for name, text in others:
         if _CLOCK.match(text):

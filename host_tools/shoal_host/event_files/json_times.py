@@ -20,22 +20,33 @@ from shoal_host.event_files.times import checked_format, time_reader
 
 def with_times(records: Iterable[Record], options: TableOptions) -> Iterator[TimedRow]:
     """Yield each record with the time in its data. Raises InvalidRequest."""
-    paths = {name: field_path(name, "--time-column") for name in options.time_columns}
     time_format = options.time_format and checked_format(options.time_format)
-    read_time = time_reader(time_format, options.time_zone, " ; ".join(paths))
-    for record in records:
-        place = f"line {record.line}"
-        data = read_json(record.event.data, place)
-        text = " ".join(_as_text(value_at(data, path), name, place) for name, path in paths.items())
+    read_time = time_reader(
+        time_format, options.time_zone, " ; ".join(options.time_columns), options.found_order
+    )
+    for record, data, text in time_texts(records, options):
         if not time_format:
             check_day_is_whole(text, _texts(data))
         try:
             when = storable(read_time(text))
         except ValueError as error:
             raise InvalidRequest(
-                f"{place}, field {' and '.join(map(shown, paths))}: {shown(text)} {error}"
+                f"line {record.line}, field {' and '.join(map(shown, options.time_columns))}: {shown(text)} {error}"
             ) from error
         yield TimedRow(record.line, record.event, when)
+
+
+def time_texts(records: Iterable[Record], options: TableOptions) -> Iterator[tuple[Record, Any, str]]:
+    """Yield each record with its data and the text of its time. Raises InvalidRequest."""
+    paths = {name: field_path(name, "--time-column") for name in options.time_columns}
+    for record in records:
+        place = f"line {record.line}"
+        data = read_json(record.event.data, place)
+        yield (
+            record,
+            data,
+            " ".join(_as_text(value_at(data, path), name, place) for name, path in paths.items()),
+        )
 
 
 def _texts(data: Any) -> Iterator[tuple[str, str]]:

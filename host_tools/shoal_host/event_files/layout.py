@@ -27,6 +27,7 @@ from typing import Final, NamedTuple
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest
 from shoal_host.event_files.cells import NO_READING
+from shoal_host.event_files.conventions import Decision
 from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.times import zones_in
 
@@ -68,11 +69,16 @@ class TableOptions(NamedTuple):
     decimal: str | None = None
     stream_column: str | None = None
     stream_prefix: str = ""
+    # These two are what a look at the whole file has found, where `decimal` and `time_format` leave it open.
+    found_decimal: Decision | None = None
+    found_order: Decision | None = None
 
     @property
     def own_columns(self) -> list[str]:
         """The columns that supply an event's stream, type and time, and are therefore left out of its data."""
-        return [*filter(None, [self.stream_column, self.type_column]), *self.time_columns]
+        return [
+            name for name in (self.stream_column, self.type_column, *self.time_columns) if name is not None
+        ]
 
     @property
     def literal_names(self) -> list[str]:
@@ -129,9 +135,11 @@ class _Header(NamedTuple):
 
     def _fits(self, cells: list[str]) -> bool:
         row = fitted(cells, self.names)
-        return len(row) == len(self.names) and all(
-            name or not cell for name, cell in zip(self.names, row, strict=True)
-        )
+        if len(row) != len(self.names):
+            return False
+        # pandas gives its first column no name. A row of only words may instead be the header below a title `,Barn`.
+        start = 1 if not self.names[0] and any(map(VALUE.match, row)) else 0
+        return all(name or not cell for name, cell in zip(self.names[start:], row[start:], strict=True))
 
 
 def cleaned(row: list[str]) -> list[str]:
@@ -151,7 +159,12 @@ def fitted(cells: list[str], names: list[str]) -> list[str]:
 
 
 def find_columns(pattern: str, names: Sequence[str], *, wildcards: bool = False) -> list[int]:
-    """Return the indexes of the `names` that match `pattern`, ignoring case if none matches exactly."""
+    """Return the indexes of the `names` that match `pattern`, ignoring case if none matches exactly.
+
+    The empty pattern matches a first column without a name, and no other pattern matches such a column.
+    """
+    if not pattern:
+        return [0] if names and not names[0] else []
     for spelled in (str, str.casefold):
         matches = compile_wildcard(spelled(pattern)) if wildcards else spelled(pattern).__eq__
         if found := [at for at, name in enumerate(names) if name and matches(spelled(name))]:
@@ -245,6 +258,11 @@ def _best(sample: list[str], form: TableOptions) -> _Header | None:
                 break
         elif best is None or header.fitting > best.fitting:
             best = header
+    # A title has no separator, so every row of a table with semicolons or tabs fits it as a single cell.
+    if best is not None and len(best.names) == 1 and form.separator is None and not form.literal_names:
+        for other in (_best(sample, form._replace(separator=each)) for each in ";\t"):
+            if other is not None and len(other.names) > 1 and other.fits_all and other.first_values:
+                return other
     return best
 
 

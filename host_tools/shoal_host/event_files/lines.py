@@ -18,6 +18,21 @@ _READ_BYTES: Final = 256 * 1024
 _ZEROS: Final = re.compile(rb"\0+")
 
 
+class FilePart:
+    """Reads the bytes at some `offsets` of a file, whatever else reads the file or adds to it meanwhile."""
+
+    def __init__(self, file: BinaryIO, offsets: range) -> None:
+        self._file = file
+        self._left = offsets
+
+    def read(self, most: int) -> bytes:
+        """Return the next bytes, or b"" at the end."""
+        self._file.seek(self._left.start)
+        chunk = self._file.read(len(self._left[:most]))
+        self._left = self._left[len(chunk) :]
+        return chunk
+
+
 class Lines:
     """Iterates over the lines of `source`, without line ends or a byte-order mark.
 
@@ -27,9 +42,17 @@ class Lines:
     `warn` is called.
 
     Set `growing` if the file is still being written. The last line is then not returned unless it has a line end.
+    `on_read` is called before each read from `source`.
     """
 
-    def __init__(self, source: BinaryIO, warn: Callable[[str], None], *, growing: bool = False) -> None:
+    def __init__(
+        self,
+        source: BinaryIO | FilePart,
+        warn: Callable[[str], None],
+        *,
+        growing: bool = False,
+        on_read: Callable[[], object] = int,
+    ) -> None:
         self.number = 0
         self.warn = warn
         self.growing = growing
@@ -39,6 +62,7 @@ class Lines:
         self._last_has_end = True
         """It becomes false if the source ends without a line break."""
         self._ended = False
+        self._on_read = on_read
         self._read = getattr(source, "read1", source.read)
         self._ready: deque[bytes] = deque()
         """The complete lines that have been read, but not yet returned."""
@@ -134,6 +158,7 @@ class Lines:
 
     def _fill(self) -> bool:
         """Read the available bytes, blocking if there are none. Return False at the end of the source."""
+        self._on_read()
         chunk = b"" if self._ended else self._read(_READ_BYTES)
         if not self._began:
             chunk = self._begin(chunk)

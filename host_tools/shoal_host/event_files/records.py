@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from shoal.types import NewEvent
@@ -27,6 +27,10 @@ class Record(NamedTuple):
     is_units: bool = False
     misread: NewEvent | None = None
     has_next: bool = False  # the next event is on the same line, and has already been read
+
+
+StreamRecords = Iterable[tuple[str, Iterator[Record]]]
+"""The id and the records of each stream that a file has rows for."""
 
 
 class Report:

@@ -17,7 +17,6 @@ from __future__ import annotations
 import re
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
@@ -25,7 +24,7 @@ import msgspec
 
 from shoal.model.time.timestamps import parse_timestamp
 from shoal.types import Event
-from shoal_host.event_files.cells import number_reader
+from shoal_host.event_files.cells import NO_READING, numbers_in
 from shoal_host.event_files.own_times import OCCURRED_AT
 from shoal_host.event_files.records import Record
 
@@ -36,9 +35,6 @@ _ZONES_APART_US: Final = 14 * 3600 * 10**6
 """Another --time-zone is taken to explain a shift of at most this much, if it is a multiple of `_ZONE_STEP_US`."""
 _PART_OF_TIME: Final = re.compile(r"\d\d?:\d\d|\d{1,4}([-./])\w{1,3}\1\d{1,4}\b|^1\d{9}(\d{3})*(\.\d+)?$")
 """Matches a time of day (8:15), a date (01-Mar-2026) or a Unix time (1772352900)."""
-_NUMBER_READERS: Final = [
-    number_reader(sign, lambda _: None, with_commas_between=False) for sign in ("point", "comma")
-]
 
 _Values = frozenset[tuple[str, str]]
 """The (column name, value) pairs of a row, without times and missing readings."""
@@ -174,7 +170,6 @@ def _cells(data: bytes) -> Iterator[tuple[str, str]]:
 @lru_cache(maxsize=1024)
 def _plain(text: str) -> str | None:
     """Return one spelling for a cell, whether it was read as text or as a number. None means no reading."""
-    for read in _NUMBER_READERS:
-        with suppress(ValueError):
-            return None if (number := read(text)) is None else repr(float(number))
-    return text
+    if not text or NO_READING.fullmatch(text):
+        return None
+    return next((repr(float(number)) for number in numbers_in(text).values()), text)

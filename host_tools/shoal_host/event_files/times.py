@@ -25,8 +25,17 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from shoal.model.time.timestamps import END_OF_DAY, read_iso_time
 from shoal.model.time.zones import OFFSET, UNIVERSAL, ZONE, ZONE_HOURS, offset_of
-from shoal_host.event_files.cells import MINUS
-from shoal_host.event_files.dates import HALF_DAY, possible_formats, read_plain_time
+from shoal_host.event_files.cells import MINUS, deciding_cell
+from shoal_host.event_files.conventions import Convention, Decision
+from shoal_host.event_files.dates import (
+    DAY_AND_MONTH,
+    HALF_DAY,
+    fitting_orders,
+    possible_formats,
+    read_plain_time,
+    usual_order,
+    with_year_first,
+)
 
 ReadTime = Callable[[str], datetime]
 """A function that converts a cell's text to a timezone-aware datetime, or raises ValueError with the reason."""
@@ -56,6 +65,10 @@ _ZONE_IN_HEADING: Final = re.compile(
     rf"|(?<![A-Za-z])(?P<name>{_ABBREVIATION}(?:/{_ABBREVIATION})?)(?![A-Za-z])"
 )
 """Its four lines match a region (Europe/Berlin), an offset (UTC+1), UTC itself, and abbreviations (CET/CEST)."""
+_IF_ALL_ALIKE: Final = (
+    "If all times are written like this one, pass {}, and import into a new stream "
+    "if any rows are stored already"
+)
 _DIGITS: Final = {"Y": 4, "j": 3, "f": 0} | dict.fromkeys("ymdHIMS", 2)
 """Maps each numeric strptime directive to its number of digits. `%f` maps to 0 because its length varies."""
 _ADJACENT: Final = re.compile(rf"(?:%[{''.join(_DIGITS)}]){{2,}}")
@@ -116,14 +129,19 @@ def zones_in(heading: str) -> list[re.Match[str]]:
     return sorted(_ZONE_IN_HEADING.finditer(heading), key=lambda found: found["name"] is not None)
 
 
-def time_reader(form: str | None, zone: tzinfo | None, heading: str) -> ReadTime:
+def time_reader(
+    form: str | None, zone: tzinfo | None, heading: str, order: Decision | None = None
+) -> ReadTime:
     """Return a function that parses the times of one file, in the order of its rows.
 
-    They are in ISO 8601 or in `form`, a result of `checked_format`. Without one, any date with one meaning will do.
+    They are in ISO 8601 or in `form`, a result of `checked_format`. Without one, any date with one meaning will do,
+    and also a date such as 03/04/2026 if `order` or the first such date decides between day and month.
+
     A time that names no zone is interpreted in `zone`, or in a zone mentioned in `heading` (the column's name and
     unit). A local time that occurred twice is resolved to its first occurrence.
     """
     of_heading = zones_in(heading)
+    convention = Convention(order)
     is_first = True
     takes_whole_days = form is None
 
@@ -132,7 +150,9 @@ def time_reader(form: str | None, zone: tzinfo | None, heading: str) -> ReadTime
         if form in UNIX_UNITS and _UNIX_TIME.fullmatch(text):
             return _unix_time(text, form)
         text = text.replace(MINUS, "-")
-        if (found := _time_and_zone(text, None if form in UNIX_UNITS else form)) is None:
+        has_format = form is not None and form not in UNIX_UNITS
+        found = _time_and_zone(text, form) if has_format else _time_and_zone(_ordered(text, convention), None)
+        if found is None:
             raise ValueError(_advice(text, form, is_first=is_first))
         is_first = False
         when, named = found
@@ -163,6 +183,43 @@ def time_reader(form: str | None, zone: tzinfo | None, heading: str) -> ReadTime
     return read
 
 
+def _ordered(text: str, convention: Convention) -> str:
+    """Return `text` with a date that has one meaning. Raises ValueError if the file's order does not give it one."""
+    date = DAY_AND_MONTH.search(text)
+    if date is None or not (fitting := fitting_orders(date)):
+        return text
+    order = convention.way_of(text, fitting, usual_order(date))
+    if order in fitting:
+        return with_year_first(date, order)
+    if not (options := format_options(text)):
+        return text  # the order is not all that is wrong
+    if convention.decision is None:
+        raise ValueError(
+            f"is ambiguous, because nothing shows whether the day or the month comes first: pass {options}"
+        )
+    raise ValueError(
+        f"has the {fitting[0]} first, but {deciding_cell(convention.decision)} is read with the {order} first: "
+        f"write all dates in one order. {_IF_ALL_ALIKE.format(options)}"
+    )
+
+
+def may_be_time(text: str) -> bool:
+    """Return whether `text` is a date or a Unix time, given a suitable format and zone."""
+    return bool(fitting_unit(text) or _time_and_zone(text, None) or fitting_formats(text))
+
+
+def fitting_formats(text: str) -> dict[str, str]:
+    """Return the formats that read `text`, by words for their order of day, month and year."""
+    return {order: each for order, each in possible_formats(text).items() if _fits(text, each)}
+
+
+def format_options(text: str) -> str:
+    """List the option that reads `text` in each of its meanings, for use in a message."""
+    return ", or ".join(
+        f"--time-format {shlex.quote(each)} for {order}" for order, each in fitting_formats(text).items()
+    )
+
+
 def misread_time(text: str, typed_format: str, zone: tzinfo | None) -> datetime | None:
     """Parse `text` as older releases of shoal did, in order to recognize rows that they imported.
 
@@ -180,14 +237,15 @@ def misread_time(text: str, typed_format: str, zone: tzinfo | None) -> datetime 
 
 def _unix_time(text: str, unit: str) -> datetime:
     number = Decimal(text.replace(",", "."))
-    fitting = _fitting_unit(text)
+    fitting = fitting_unit(text)
     if fitting != unit:
         remedy = f"pass --time-format {fitting}" if fitting else "it may count from the logger's start"
         raise ValueError(f"is not a time between 1973 and 2286 in {unit} since 1970: {remedy}")
     return EPOCH + timedelta(microseconds=int(number * 10**6 / UNIX_UNITS[unit]))
 
 
-def _fitting_unit(text: str) -> str | None:
+def fitting_unit(text: str) -> str | None:
+    """Return the unit in which `text` is a likely Unix time, or None."""
     if not _UNIX_TIME.fullmatch(text):
         return None
     whole = int(re.split(r"[.,]", text)[0])
@@ -214,29 +272,20 @@ def _time_and_zone(text: str, form: str | None) -> tuple[datetime, re.Match[str]
 
 def _advice(text: str, form: str | None, *, is_first: bool) -> str:
     """Say why `text` is no time in the format `form`, and what to do."""
-    if unit := _fitting_unit(text):
+    if unit := fitting_unit(text):
         return f"may be a Unix time: name its unit, as in --time-format {unit}"
     if re.fullmatch(r"\d\d?:\d\d[\d:.]*( ?[AaPp][Mm])?", text):
         return (
             "is not a time with a date: if date and time are separate columns, pass both, as in --time-column Date "
             "--time-column Time"
         )
-    options = ", or ".join(
-        f"--time-format {shlex.quote(each)} for {order}"
-        for order, each in possible_formats(text).items()
-        if _fits(text, each)
-    )
-    if not options:
+    if not (options := format_options(text)):
         return (
             "is not a time such as 2026-03-01T08:15:00+01:00: say how times are written, "
             "as in --time-format '%d.%m.%Y %H:%M', or correct it"
         )
     if not is_first:
-        # Earlier rows may be stored already, and another format could give them other dates.
-        return (
-            f"is not a time like those above it: correct it. If all times are written like this one, pass {options}, "
-            "and import into a new stream"
-        )
+        return f"is not a time like those above it: correct it. {_IF_ALL_ALIKE.format(options)}"
     problem = "is not a time in the given format" if form else "has no certain meaning without a format"
     return f"{problem}: pass {options}"
 

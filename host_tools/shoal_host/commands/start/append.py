@@ -2,9 +2,9 @@
 
 A single event is appended directly. Many events take these steps:
 
-1. The options are checked, and become a `_Source`.
-2. `_checked_file` may read a file in advance, to warn or ask before anything is stored.
-3. `_Source.read` parses the input into *records*, which are events with their line numbers.
+1. The options are checked, and become a `Source`.
+2. `checked_file` reads a file in advance, to fail, warn or ask before anything is stored.
+3. `Source.read` parses the input into *records*, which are events with their line numbers.
 4. `_in_batches` groups them. To deduplicate, it derives their ids from their content, so that the node recognises
    events that are sent again.
 5. `BatchAppender` sends the batches, and `_show` prints its counts (`Tally`) and the parser's remarks (`Report`).
@@ -14,11 +14,10 @@ from __future__ import annotations
 
 import os
 import re
-import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO, Final, NamedTuple
+from typing import BinaryIO, Final
 
 import click
 import msgspec
@@ -29,23 +28,19 @@ from shoal_host.arguments.json_text import read_json
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.positions import parse_expected_version
 from shoal_host.arguments.times import When
-from shoal_host.commands.start import append_checks
+from shoal_host.commands.start.append_file import checked_file
 from shoal_host.commands.start.append_lines import Appender, BatchAppender, Tally, batches
+from shoal_host.commands.start.append_source import TABLES, Source
 from shoal_host.commands.start.table_options import table_options
 from shoal_host.event_files.event_ids import with_chained_ids
-from shoal_host.event_files.json_events import allowing_nan, event_of, read_json_events, read_whole_events
-from shoal_host.event_files.json_times import with_times
+from shoal_host.event_files.json_events import event_of
 from shoal_host.event_files.layout import TableOptions
-from shoal_host.event_files.lines import Lines
-from shoal_host.event_files.own_times import check_metadata, timed_records
-from shoal_host.event_files.records import Record, Report
-from shoal_host.event_files.tables import read_table_events, read_table_streams
+from shoal_host.event_files.records import Record, Report, StreamRecords
 from shoal_host.terminal.exits import visible
 from shoal_host.terminal.output import note, print_json
 from shoal_host.terminal.progress import ProgressBar
-from shoal_host.terminal.risks import warn_and_ask, warning_of
+from shoal_host.terminal.risks import warning_of
 
-_TABLES: Final = frozenset({"csv", "tsv"})
 _JSON_OBJECTS: Final = re.compile(rb'(?:\xef\xbb\xbf)?[\s\[]*\{\s*"')
 """Matches the beginning of a JSON object or of an array of objects, after an optional byte-order mark."""
 _WITHOUT_TIME_WARNING: Final = (
@@ -180,9 +175,10 @@ def append(
     has are not stored twice. With --time-column, this also holds for files that overlap. Use the same options each
     time, or the rows count as new.
 
-    The command asks if a file seems to have rows that would be stored twice, or rows of a time that is already rolled
-    up. It checks only samples, and no pipe. It also asks if the column names look like data, or if the last line may
-    be half written. Without a terminal and without --yes, it then fails and stores nothing.
+    A file is checked whole before its first row is stored, but a pipe is not. The command asks if a sample of the rows
+    would be stored twice, or has a time that is already rolled up. It also asks if the column names look like data, if
+    the last line may be half written, or if a new stream would get dates or numbers as mere text. Without a terminal
+    and without --yes, it then fails and stores nothing.
     """
     _check_stream(stream_id, file, table)
     common = NewEvent(
@@ -201,72 +197,14 @@ def append(
     table = _checked_table(form, table, common)
     # Throughout this module, `once` means that events which are sent again are stored only once.
     once = file is not None if deduplicate is None else deduplicate
-    source = _Source(stream_id, file, form, table, common, growing)
-    source, warnings = _checked_file(target, source, once=once, asks=not yes)
+    source = Source(stream_id, file, form, table, common, growing)
+    source, warnings = checked_file(target, source, once=once, yes=yes)
     hints = file is None and file_format is None and event_type != "-" and not as_json
     batch_appender = BatchAppender(target, expected_version, table, is_idempotent=once, reuses_ids=reuses_ids)
     with warning_of(warnings, as_json=as_json), ProgressBar("appending") as work:
-        streams, has_more = source.read(report, work, hints=hints)
+        streams, has_more = source._replace(work=work).read(report, hints=hints)
         batch_appender.run(_in_batches(streams, batch, has_more, once=once), work)
     _show(batch_appender.tally, report, as_json=as_json, of_many_streams=source.has_many_streams)
-
-
-class _Source(NamedTuple):
-    """A file, or standard input if `file` is None, and how to read events from it."""
-
-    stream_id: str
-    file: BinaryIO | None
-    form: str
-    """The format: json, jsonl, csv or tsv."""
-    table: TableOptions | None
-    common: NewEvent
-    """The type, metadata and tags that all events share. The type "-" means that each line or row has its own."""
-    growing: bool
-
-    @property
-    def has_many_streams(self) -> bool:
-        return self.table is not None and self.table.stream_column is not None
-
-    def read(
-        self, report: Report, work: ProgressBar, *, hints: bool = False
-    ) -> tuple[Iterable[tuple[str, Iterator[Record]]], Callable[[], bool]]:
-        """Return each stream's id and records, and a function that says whether the next record has arrived."""
-        lines = Lines(self.file or sys.stdin.buffer, report.warn, growing=self.growing)
-        if self.table is not None and self.has_many_streams:
-            table = self.table._replace(stream_prefix=self.stream_id)
-            on_row = partial(work.advance, 0)
-            return read_table_streams(lines, table, self.common, report.no_readings, on_row), lambda: True
-        records = _records(lines, self.form, self.table, self.common, report, of_file=self.file is not None)
-        return [(self.stream_id, _with_array_hint(lines, records) if hints else records)], lines.has_more
-
-
-def _checked_file(target: Target, source: _Source, *, once: bool, asks: bool) -> tuple[_Source, list[str]]:
-    """Ask about what cannot be corrected later. Return the source as the user wants it read, and warnings to print.
-
-    Raises Failure if the user declines. A pipe is not checked, because it can be read only once.
-    """
-    file = source.file or sys.stdin.buffer
-    table = source.table
-    if not file.seekable() or file.isatty():
-        return source, append_checks.not_compared("a pipe can be read only once") if once else []
-    if asks and table is not None and source.form in _TABLES:
-        append_checks.confirm_names(file, table)
-    if asks and not source.growing:
-        source = source._replace(
-            growing=append_checks.holds_back_last_line(file, is_table=source.form in _TABLES)
-        )
-    are_timed = table is not None and bool(table.time_columns)
-    if not (once or are_timed):
-        return source, []
-    with append_checks.rewound(file), ProgressBar("comparing with the stored events") as work:
-        streams, _ = source.read(Report(None), work)
-        warnings, repeats = append_checks.repeat_warnings(
-            target, streams, work, are_timed=are_timed, once=once
-        )
-    if not (asks and repeats):
-        return source, warnings
-    warn_and_ask(warnings, "Store them again?", yes=False, declined=append_checks.NOTHING_STORED)
-    return source, []
 
 
 async def _append_one(
@@ -279,7 +217,7 @@ async def _append_one(
 
 
 def _in_batches(
-    streams: Iterable[tuple[str, Iterator[Record]]], size: int, has_more: Callable[[], bool], *, once: bool
+    streams: StreamRecords, size: int, has_more: Callable[[], bool], *, once: bool
 ) -> Iterator[tuple[str, Iterator[list[Record]]]]:
     for stream_id, records in streams:
         yield (
@@ -352,8 +290,9 @@ def _guess_format(file: BinaryIO | None, table: TableOptions | None) -> str:
 def _begins_with_object(file: BinaryIO) -> bool:
     if not file.seekable() or file.isatty():
         return False
-    with append_checks.rewound(file):
-        return _JSON_OBJECTS.match(file.read(1_024)) is not None
+    beginning = file.read(1_024)
+    file.seek(-len(beginning), os.SEEK_CUR)
+    return _JSON_OBJECTS.match(beginning) is not None
 
 
 def _checked_table(form: str, table: TableOptions | None, common: NewEvent) -> TableOptions | None:
@@ -363,14 +302,16 @@ def _checked_table(form: str, table: TableOptions | None, common: NewEvent) -> T
         raise click.UsageError(
             "--event-id is for one event: put ids into the lines (TYPE -), or let --deduplicate generate them"
         )
-    if form in _TABLES:
+    if form in TABLES:
         table = table or TableOptions()
         if has_own_types != (table.type_column is not None):
             raise click.UsageError(
                 "pass either one TYPE for all events, or - as TYPE together with --type-column"
             )
         return table._replace(separator="\t" if form == "tsv" else None)
-    if table is not None and (table.stream_column is not None or table.type_column or table.number_columns):
+    if table is not None and (
+        table.stream_column is not None or table.type_column is not None or table.number_columns
+    ):
         raise click.UsageError(
             "of the options for columns, JSON takes only those for times; for a table, add --format csv"
         )
@@ -383,32 +324,6 @@ def _checked_table(form: str, table: TableOptions | None, common: NewEvent) -> T
             "with - as TYPE, each line is a whole event: put ids into the lines, and also metadata and tags"
         )
     return table
-
-
-def _records(
-    lines: Lines, form: str, table: TableOptions | None, common: NewEvent, report: Report, *, of_file: bool
-) -> Iterator[Record]:
-    """Parse `lines` in the format `form` into events."""
-    if table is not None and form in _TABLES:
-        return read_table_events(lines, table, common, report.no_readings)
-    report.noun = "value"
-    if common.event_type == "-":
-        return read_whole_events(lines, report.no_readings, of_file=of_file)
-    make = allowing_nan(event_of(common), report.no_readings)
-    records = read_json_events(lines, make, arrays=form == "json", of_file=of_file)
-    if table is None:
-        return records
-    check_metadata(common.metadata, "--time-column")
-    return timed_records(with_times(records, table), lines)
-
-
-def _with_array_hint(lines: Lines, records: Iterator[Record]) -> Iterator[Record]:
-    """Yield `records`. If the input starts with a JSON array of objects, warn that it becomes a single event."""
-    if re.match(rb"\s*\[\s*\{", lines.beginning()):
-        note(
-            "shoal: an array on one line becomes a single event; --format json makes an event of each of its elements"
-        )
-    yield from records
 
 
 def _metadata(text: str | None) -> msgspec.Raw | None:

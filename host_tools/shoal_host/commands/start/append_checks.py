@@ -1,4 +1,4 @@
-"""Looks at a file before `shoal append` stores any of it, because a stored row cannot be taken back.
+"""Compares a file with the stored events before `shoal append` stores any of it.
 
 For example, a file is imported a second time with another --time-zone. Its rows then get other event ids, so the node
 would store them again. `repeat_warnings` looks for such *repeats* in each stream:
@@ -20,13 +20,13 @@ On their way, the rows also pass an `ImportCheck`, which warns of conflicts with
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import AsyncExitStack, closing, contextmanager, suppress
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import AsyncExitStack, closing
 from functools import partial
 from itertools import chain, islice
-from typing import BinaryIO, Final
+from typing import Final
 
 from shoal.errors import (
     EventDeleted,
@@ -41,19 +41,15 @@ from shoal.errors import (
 )
 from shoal.model.time.timestamps import parse_timestamp
 from shoal.store.api import Store, Streams
-from shoal.types import MAX_VERSION, Event, NewEvent, timestamp
-from shoal_host.arguments.options import Target, environment
+from shoal.types import MAX_VERSION, NO_STREAM, Event, NewEvent, timestamp
+from shoal_host.arguments.options import Target, environment, with_store
 from shoal_host.commands.events.history_checks import ImportCheck
 from shoal_host.commands.start.append_lines import Appender
 from shoal_host.event_files.event_ids import RowIds, with_chained_ids
-from shoal_host.event_files.layout import TableOptions, find_layout
-from shoal_host.event_files.lines import Lines
-from shoal_host.event_files.records import Record
+from shoal_host.event_files.records import Record, StreamRecords
 from shoal_host.event_files.repeats import RUN_ROWS, Repeat, Repeats
-from shoal_host.terminal.exits import Failure, visible
-from shoal_host.terminal.progress import ProgressBar
-from shoal_host.terminal.prompts import ask_yes_no
-from shoal_host.terminal.risks import can_ask
+from shoal_host.event_files.rereading import Reread
+from shoal_host.terminal.exits import visible
 
 SAMPLE_EVENTS: Final = 500
 """How many events are compared at each end of a stream, and on each side of the time of the file's first row."""
@@ -65,55 +61,6 @@ LOOKUP_ROWS: Final = 250
 """One in this many rows is also looked up by its time, which finds it in a stream of any length."""
 ORDER_ROWS: Final = 5_000
 """How many rows are checked for their order in time, if the stream has no events yet."""
-NOTHING_STORED: Final = "nothing was appended"
-
-
-@contextmanager
-def rewound(file: BinaryIO) -> Iterator[None]:
-    """Return to the file's current offset after the block."""
-    start = file.tell()
-    try:
-        yield
-    finally:
-        file.seek(start)
-
-
-def confirm_names(file: BinaryIO, table: TableOptions) -> None:
-    """Ask before a row that looks like data becomes the column names. Raises Failure unless the answer is yes."""
-    with rewound(file):
-        layout = find_layout(Lines(file, lambda _: None), table)
-    if not layout.may_lack_names:
-        return
-    remedy = f"{NOTHING_STORED}: add a line of column names above the first row"
-    if not can_ask():
-        raise Failure(
-            f"the table's first row looks like data, so {remedy}, or pass --yes if it has the names"
-        )
-    if not ask_yes_no(
-        "The table's first row looks like data. Use it as the column names, and do not store it?"
-    ):
-        raise Failure(remedy)
-
-
-def holds_back_last_line(file: BinaryIO, *, is_table: bool) -> bool:
-    """Ask about a last line that may be half written, and return whether to leave it for a later import.
-
-    Raises Failure if nobody can be asked, because a finished file would lose its last row.
-    """
-    with rewound(file):
-        file.seek(max(0, file.seek(0, os.SEEK_END) - 1))
-        last = file.read(1)
-    # A table's line counts as whole after a line end or a closing quote. One that ends in zero bytes, as after a power
-    # cut, is left out anyway. JSON that is cut off does not parse, unless it is a number.
-    may_be_cut = last not in b'\r\n\0"' if is_table else last.isdigit()
-    if may_be_cut and not can_ask():
-        raise Failure(
-            f"the last line has no line end and may be half written, so {NOTHING_STORED}: pass --growing to leave "
-            "that line for a later import, or --yes if the file is finished"
-        )
-    return may_be_cut and not ask_yes_no(
-        "The last line has no line end, so it may be half written. Store it too?"
-    )
 
 
 def not_compared(why: str) -> list[str]:
@@ -123,8 +70,7 @@ def not_compared(why: str) -> list[str]:
 
 def repeat_warnings(
     target: Target,
-    streams: Iterable[tuple[str, Iterator[Record]]],
-    work: ProgressBar,
+    streams: StreamRecords,
     *,
     are_timed: bool,
     once: bool,
@@ -157,31 +103,70 @@ def repeat_warnings(
                 if pages and once:
                     repeats = Repeats(pages, first)
                     look_up = partial(_at_time_of, runner, store.streams, stream_id)
-                    _compare(repeats, watched, pages, look_up, work, are_timed=are_timed)
+                    _compare(repeats, watched, pages, look_up, are_timed=are_timed)
                     if repeat := runner.run(_first_new(store, repeats.found())):
                         return [*warnings, _described(repeat)], True
                 else:
                     # The stream has no events, or the import does not deduplicate. The rows are read only so that
                     # `history` sees them. For a new stream, the first rows are enough to show the file's order.
-                    with suppress(InvalidRequest):
-                        for _ in islice(watched, None if pages else ORDER_ROWS):
-                            work.advance(1)
+                    deque(islice(watched, None if pages else ORDER_ROWS), 0)
                 warnings = warnings or runner.run(history.of_limits())
                 if pages and (doubled := runner.run(history.of_roll_ups())):
                     return warnings + doubled, True
-        except (InvalidRequest, StreamTombstoned):  # the import reports what is wrong with the file or stream
+        except (
+            InvalidRequest,
+            StreamTombstoned,
+        ):  # the import reports what the node has against a row or stream
             return warnings, False
         except Forbidden:  # a token that may not read can still append
             return not_compared("the token does not allow it"), False
-        except Unavailable as error:
-            error.facts["appended"] = 0
-            error.add_note(f"{NOTHING_STORED} before this")
+        except Unavailable:
             raise
         except ShoalError as error:
             return [f"the rows could not be compared with the stored events: {error.detail}"], False
         finally:
             runner.run(connection.aclose())
     return warnings, False
+
+
+async def are_new(stream_ids: Iterable[str], store: Store) -> bool:
+    """Return whether none of the streams exists."""
+    for stream_id in stream_ids:
+        # An append with an impossible version stores nothing, and tells also a token that may not read.
+        try:
+            await store.streams.append(stream_id, MAX_VERSION, [NewEvent("probe", None)])
+        except WrongExpectedVersion as error:
+            if error.actual != NO_STREAM:
+                return False
+        except (InvalidRequest, Forbidden, StreamTombstoned):  # the import reports those
+            return False
+    return True
+
+
+def reread_warnings(target: Target, rows: Iterable[Reread]) -> list[str]:
+    """Warn if a stream has a row only in the meaning that it had before the file got its deciding cell."""
+    for row in rows:
+        if with_store(target, partial(_has_only_former, row)):
+            return [
+                (
+                    f"{visible(row.stream_id)} has line {row.line} with another meaning, from an import in which no "
+                    "cell showed the order of day and month, or the decimal sign. Such rows would be stored again, "
+                    "beside the wrong ones: import the file into a new stream"
+                )
+            ]
+    return []
+
+
+async def _has_only_former(row: Reread, store: Store) -> bool:
+    return await _has(store, row.stream_id, row.before) and not await _has(store, row.stream_id, row.now)
+
+
+async def _has(store: Store, stream_id: str, event: NewEvent) -> bool:
+    try:
+        await store.streams.append(stream_id, MAX_VERSION, [event])
+    except (WrongExpectedVersion, EventDeleted, EventIdReused, InvalidRequest, Forbidden, StreamTombstoned):
+        return False
+    return True
 
 
 async def _sample(streams: Streams, stream_id: str, first: NewEvent, spread: int) -> list[list[Event]]:
@@ -215,18 +200,15 @@ def _compare(
     rows: Iterable[Record],
     pages: list[list[Event]],
     look_up: Callable[[NewEvent], list[Event]],
-    work: ProgressBar,
     *,
     are_timed: bool,
 ) -> None:
     """Pass the rows to `repeats`, with the ids that the import would give them."""
-    # A faulty line only ends the comparison, because the import stores the rows before it, and then reports that line.
-    with closing(RowIds(pages[0][0].stream_id)) as row_ids, suppress(InvalidRequest):
+    with closing(RowIds(pages[0][0].stream_id)) as row_ids:
         # If a row is stored under a chained id, `RowIds` returns that id instead of a row id, as it does in the import.
         # Here it knows only the events given to `remember`. Without them, such a row could be taken for a repeat.
         row_ids.remember(chain.from_iterable(pages))
         for number, row in enumerate(rows):
-            work.advance(1)
             if number % LOOKUP_ROWS == 0 and row.event.occurred_at is not None:
                 stored = look_up(row.event)
                 row_ids.remember(stored)

@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import click
 
-from shoal_host.arguments.options import NAME, with_options
+from shoal_host.arguments.options import with_options
 from shoal_host.event_files.layout import TableOptions
 from shoal_host.event_files.times import checked_format
 from shoal_host.terminal.exits import one_line
@@ -34,30 +34,28 @@ def _check_time_format(text: str) -> str:
 _OPTIONS = (
     click.option(
         "--stream-column",
-        type=NAME,
         metavar="COLUMN",
         help="Column that names each row's stream. STREAM is then the prefix of each stream id, and may be ''.",
     ),
     click.option(
         "--type-column",
-        type=NAME,
         metavar="COLUMN",
         help="Column that holds each event's type. Pass - for the TYPE argument.",
     ),
     click.option(
         "--time-column",
         "time_columns",
-        type=NAME,
         multiple=True,
         metavar="COLUMN",
         help="Column or JSON field with the event's time, which is also written in UTC to the metadata key "
-        "`occurred_at`. Repeat the option if date and time are in separate columns.",
+        "`occurred_at`. Repeat the option if date and time are in separate columns. '' is a first column without "
+        "a name.",
     ),
     click.option(
         "--time-format",
         metavar="FORMAT",
         type=_check_time_format,
-        help="How times are written if their dates are doubtful, e.g. '%m/%d/%Y %H:%M' (see `man strftime`). "
+        help="How times are written if the file does not show it, e.g. '%m/%d/%Y %H:%M' (see `man strftime`). "
         "For Unix times, their unit: seconds, milliseconds, microseconds or nanoseconds.",
     ),
     click.option(
@@ -69,7 +67,6 @@ _OPTIONS = (
     click.option(
         "--number-column",
         "number_columns",
-        type=NAME,
         multiple=True,
         metavar="COLUMN",
         help="Column to read as numbers; * and ? are wildcards. May be repeated. Other columns are read as text.",
@@ -77,7 +74,7 @@ _OPTIONS = (
     click.option(
         "--decimal",
         type=click.Choice(["point", "comma"]),
-        help="Decimal sign in the columns of numbers. The default is a point.",
+        help="Decimal sign in the columns of numbers, if no cell such as 11,5 or 11.5 shows it.",
     ),
 )
 
@@ -113,7 +110,7 @@ def table_options(command: Callable[..., Any]) -> Callable[..., Any]:
         )
         return command(
             table=table
-            if stream_column is not None or type_column or time_columns or number_columns
+            if stream_column is not None or type_column is not None or time_columns or number_columns
             else None,
             **rest,
         )

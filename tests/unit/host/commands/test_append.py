@@ -75,6 +75,9 @@ def test_an_invalid_line_reports_how_many_events_were_appended() -> None:
 
 def test_input_that_fails_midway_says_how_many_events_were_appended() -> None:
     class Unplugged(io.BytesIO):
+        def seekable(self) -> bool:
+            return False
+
         def read1(self, size: int | None = -1) -> bytes:
             if data := super().read1(size):
                 return data

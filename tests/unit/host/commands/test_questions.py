@@ -88,6 +88,7 @@ def on_terminal(arguments: list[str], keys: bytes, before: str = "") -> tuple[in
         ("delete s", "", "Delete s? Its 2 events cannot be brought back without a backup.", "stored []"),
         ("retention set s --max-count 5 --replace", "", "loses its archive 'usb'", "events of"),
         ("append s other --file", "c\n1\n2\n", "would store rows again", "'version': 3"),
+        ("append new t --file", "c;d\n1,5;2\n", "Store the rows anyway?", "new is at version 0"),
         ("append s t --file", "7,8\n5,6\n", "first row looks like data", "'version': 2"),
         ("append s t --file", "c\n1\n2\n3", "may be half written. Store it too?", "'version': 2"),
     ],

@@ -102,7 +102,7 @@ def test_titles_and_units_are_found_without_named_columns(send: Importer, above:
 @pytest.mark.parametrize("options", [TYPED, TYPED[2:]])
 def test_words_for_no_reading_become_null_and_are_counted(send: Importer, options: Any) -> None:
     words = ["NAN", "n/a", "unavailable", "#DIV/0!", "-INF", "---", "4"]
-    message = send(HEADER + "".join(f"2026-01-10T10:00:00Z,{word}\n" for word in words), *options)
+    message = send(HEADER + "".join(f"2026-01-10T10:00:00Z,{word}\n" for word in words), *options, "--yes")
     assert [row["celsius"] for row in send.data()] == [None] * 6 + [4]
     assert "6 cells without a reading became null (6 in 'celsius')" in message
 
@@ -432,5 +432,6 @@ def test_a_table_of_words_and_numbers_is_read_whole_or_refused() -> None:
 def test_a_row_of_data_does_not_become_the_column_names_in_silence(
     send: Importer, text: str, *, warns: bool
 ) -> None:
+    send.shoal("append", "s", "t", "0")  # only a new stream brings a question about the dates
     assert ("or pass --yes" in send(text, code=int(warns))) == warns
     assert ("line 1 looks like a row of data" in send(text, "--yes")) == warns

@@ -10,7 +10,7 @@ import pytest
 
 from shoal.errors import Forbidden
 from shoal.store.streams.streams import LocalStreams
-from tests.support.fixtures.cli import Shell
+from tests.support.fixtures.table_imports import Tables
 
 TIME = ("--time-column", "time")
 NUMBER = ("--number-column", "mm")
@@ -19,20 +19,7 @@ ANY_OPTIONS = pytest.mark.parametrize("options", [(), TIME, NUMBER, TIME + NUMBE
 HISTORY = ("--stream-column", "entity_id", "--time-column", "last_changed", "--number-column", "state")
 
 
-class Board(Shell):
-    """A store, and a folder for the files that are sent to it."""
-
-    def __init__(self, folder: Path) -> None:
-        super().__init__()
-        self.folder = folder
-
-    def send(self, text: str, *options: str, name: str = "a.csv", to: str = "s", code: int = 0) -> str:
-        (self.folder / name).write_text(text, encoding="utf-8")
-        return self("append", to, "t", "--file", str(self.folder / name), *options, code=code).output
-
-    def data(self, stream_id: str = "s") -> list[Any]:
-        return [event["data"] for event in self.json("read", stream_id)["events"]]
-
+class Board(Tables):
     def rain(self) -> list[float]:
         return [float(row["mm"]) for row in self.data()]
 
@@ -48,14 +35,14 @@ def board(tmp_path: Path) -> Board:
 @pytest.mark.parametrize("title", ['"Title: pond"\n', "Model,RC-5\nSerial,EF1\n"])
 @pytest.mark.parametrize("name", ["#", "Error", "# of scan"])
 def test_a_title_is_found_above_names_that_also_mean_no_reading(board: Board, title: str, name: str) -> None:
-    assert "above the column names" in board.send(f"{title}{name},time,mm\n{ROWS}")
+    assert "above the column names" in board.send(f"{title}{name},time,mm\n{ROWS}", "--yes")
     assert [row[name] for row in board.data()] == ["1", "2"]
 
 
 @ANY_OPTIONS
 @pytest.mark.parametrize("units", [",,-", "-,,-", "-,,", ",,mm\n,,-"])
 def test_a_row_of_dashes_is_left_out(board: Board, units: str, options: Any) -> None:
-    assert "left out line 2, a row of units" in board.send(f"{HEADER}{units}\n{ROWS}", *options)
+    assert "left out line 2, a row of units" in board.send(f"{HEADER}{units}\n{ROWS}", *options, "--yes")
     assert board.rain() == [3, 4]
 
 
@@ -73,10 +60,11 @@ def test_totals_are_left_out(board: Board, totals: str, options: Any) -> None:
 
 @ANY_OPTIONS
 def test_a_reading_with_a_time_is_neither_units_nor_totals(board: Board, options: Any) -> None:
+    board("append", "s", "t", "0")  # only a new stream brings a question about the dates
     assert "warning" not in board.send(
         f"{HEADER}-,2026-01-01T05:00Z,-\n{ROWS}Total,2026-01-03T06:00Z,7\n", *options
     )
-    assert len(board.data()) == 4
+    assert len(board.data()) == 1 + 4
 
 
 def test_doubtful_totals_are_stored_with_a_warning_or_refused(board: Board) -> None:
@@ -98,8 +86,8 @@ def test_nan_and_infinity_in_json_become_null(board: Board, form: str) -> None:
     [
         ("1,234", "comma", 1.234),
         ("1,234", "point", 1234),
-        ("1.234,5", "comma", 1234.5),
-        ("1 234.5", "point", 1234.5),
+        ("1.234", "comma", 1234),
+        ("1.234", "point", 1.234),
     ],
 )
 def test_the_option_in_the_message_decides_a_number(
@@ -117,7 +105,7 @@ def days(*numbers: int) -> str:
 
 @pytest.mark.parametrize("options", [(), TIME, (*TIME, "--batch", "2")])
 def test_removed_events_are_not_said_to_be_there(board: Board, options: Any) -> None:
-    board.send(days(1, 2, 3, 4, 5), *options)
+    board.send(days(1, 2, 3, 4, 5), *options, "--yes")
     board.remove_before(3)
     output = board.send(days(1, 2, 3, 4, 5, 6), *options)
     assert "(2 of 6 already there, 3 of 6 removed earlier and not stored again)" in output
@@ -144,7 +132,7 @@ def test_a_token_that_may_not_read_can_send_a_file_again(
     async def forbidden(*_arguments: Any) -> None:
         raise Forbidden("the token may not read")
 
-    board.send(days(1))
+    board.send(days(1), "--yes")
     monkeypatch.setattr(LocalStreams, "read_page", forbidden)
     assert "(sent before)" in board.send(days(1))
 
@@ -174,7 +162,7 @@ def test_only_thermostats_fill_the_further_columns_of_a_history(board: Board) ->
 
 @pytest.mark.parametrize("options", [(), TIME])
 def test_a_stream_gets_the_ids_of_a_file_with_only_its_rows(board: Board, options: Any) -> None:
-    board.send(days(1, 1), *options, to="sb")
+    board.send(days(1, 1), *options, "--yes", to="sb")
     text = "id,time,mm\n" + "a,2026-01-01T06:00Z,1\nb,2026-01-01T06:00Z,1\n" * 2
     assert "(2 of 4 already there)" in board.send(text, "--stream-column", "id", *options)
 

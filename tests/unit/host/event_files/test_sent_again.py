@@ -87,8 +87,10 @@ def test_a_file_that_grew_gives_its_new_events_only(shoal: Shell) -> None:
 
 
 def test_a_corrected_file_does_not_repeat_the_events_before_the_error(shoal: Shell) -> None:
+    shoal.file.write_text('{"n": 1}\n{"n": 2}\n')
+    shoal()
     shoal.file.write_text('{"n": 1}\n{"n": 2}\n{"n": None}\n')
-    assert shoal("--batch", "1", code=2)["error"]["appended"] == 2
+    assert shoal("--batch", "1", code=2)["error"]["appended"] == 0
     shoal.file.write_text('\ufeff{"n": 1}\r\n{"n": 2}\r\n{"n": 3}\r\n')
     assert shoal()["already_there"] == 2
     assert shoal.stored() == [{"n": 1}, {"n": 2}, {"n": 3}]

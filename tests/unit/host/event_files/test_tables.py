@@ -136,7 +136,7 @@ TIMES = ("--time-column", "n")
         ("a,n\n1,2\n", ("--number-column", "x"), "line 1 has no column 'x'. Its columns are 'a', 'n'"),
         (
             "a;n\n1;21,5\n",
-            NUMBERS,
+            (*NUMBERS, "--decimal", "point"),
             "line 2, column 'n': '21,5' is not a number such as 1234.5: correct it, pass --decimal c",
         ),
         ("a;n\n1;1.23,5\n", (*NUMBERS, "--decimal", "comma"), "'1.23,5' is not a number such as 1234,5"),
@@ -145,9 +145,13 @@ TIMES = ("--time-column", "n")
         (
             "a;n\n1;1.500\n",
             NUMBERS,
-            "'1.500' is ambiguous, because the point may separate decimals or thousands: pass --decimal point or",
+            "'1.500' is ambiguous, because nothing shows the decimal sign: pass --decimal point if the point",
         ),
-        ('a,n\n1,"1,500"\n', NUMBERS, "'1,500' is ambiguous: pass --decimal comma if"),
+        (
+            'a,n\n1,"1,500"\n',
+            NUMBERS,
+            "'1,500' is ambiguous, because nothing shows the decimal sign: pass --decimal comma if",
+        ),
         (
             "a,n\n1,01.02. 08:15\n",
             TIMES,
