@@ -35,6 +35,8 @@ _GROUPED: Final = {
 }
 """For each decimal sign, matches a number that has separators between its thousands."""
 _SHORT: Final = re.compile(r"^(?:\+|(-))?(?=[.,][0-9])")
+_PADDING: Final = re.compile(r"^(?:\+(?=[0-9])|(-))?(?:0+(?=[0-9]+,[0-9]))?")
+"""Matches a plus sign, and zeros before a number with a comma. Other zeros may belong to a code, such as 007 or 01.2."""
 
 
 class NotNumberError(ValueError):
@@ -43,10 +45,8 @@ class NotNumberError(ValueError):
 
 def numbers_in(text: str) -> dict[str, str]:
     """Return the JSON number that `text` stands for with each decimal sign that it fits, "point" before "comma"."""
-    # Rewrite the forms that JSON lacks: .5 becomes 0.5, -.5 becomes -0.5, and +5 becomes 5.
-    text = _SHORT.sub(r"\g<1>0", text.replace(MINUS, "-"))
-    if text[:1] == "+" and text[1:2].isdigit():
-        text = text[1:]
+    # Rewrite the forms that JSON lacks: .5 becomes 0.5, -.5 becomes -0.5, +5 becomes 5, and 05,5 becomes 5,5.
+    text = _PADDING.sub(r"\1", _SHORT.sub(r"\g<1>0", text.replace(MINUS, "-")))
     numbers = {}
     for decimal, sign in _SIGNS.items():
         if _PLAIN[decimal].fullmatch(text):

@@ -199,11 +199,11 @@ class Columns:
         if at not in self.numbers:
             return self._keys[at] + _encode(cell)
         try:
-            number = self._read(line, [at], cells, self._read_number)
-        except BadCell as error:
+            number = self._read_number(cell)
+        except ValueError as error:
             # Where sensors share a column, some report numbers and others report states such as "on".
-            if self._stream is None or not isinstance(error.__cause__, NotNumberError):
-                raise
+            if self._stream is None or not isinstance(error, NotNumberError):
+                raise self._bad_cell(line, [at], cell, error) from error
             if at not in self._with_text:
                 self._with_text.add(at)
                 self._warn(
@@ -220,11 +220,14 @@ class Columns:
         try:
             return read(text)
         except ValueError as error:
-            raise BadCell(
-                f"line {line}, column {self.named(columns)}: {shown(text)} {error}",
-                # Of several columns, name the one at the edge of the row, where `_events` allows for a truncated cell.
-                column=1 if 0 in columns else max(columns) + 1,
-            ) from error
+            raise self._bad_cell(line, columns, text, error) from error
+
+    def _bad_cell(self, line: int, columns: list[int], text: str, error: ValueError) -> BadCell:
+        return BadCell(
+            f"line {line}, column {self.named(columns)}: {shown(text)} {error}",
+            # Of several columns, name the one at the edge of the row, where the reader allows for a truncated cell.
+            column=1 if 0 in columns else max(columns) + 1,
+        )
 
     def _find_time_columns(self, time_format: str | None, first_row: list[str]) -> list[int]:
         """Return the indexes of the time columns.

@@ -197,9 +197,11 @@ def _ordered(text: str, convention: Convention) -> str:
         raise ValueError(
             f"is ambiguous, because nothing shows whether the day or the month comes first: pass {options}"
         )
+    # Without a line, the decision was made on the way, and may rest on nothing but the usual order.
+    advice = f". {_IF_ALL_ALIKE.format(options)}" if convention.decision.line is None else ""
     raise ValueError(
         f"has the {fitting[0]} first, but {deciding_cell(convention.decision)} is read with the {order} first: "
-        f"write all dates in one order. {_IF_ALL_ALIKE.format(options)}"
+        f"write all dates in one order{advice}"
     )
 
 

@@ -20,6 +20,9 @@ def is_totals(row: list[str], first_row: list[str], times: list[int]) -> bool:
 
     `first_row` is the table's first row of data, and `times` are the indexes of the time columns, if any were named.
     """
+    # This spares nearly every row the search for a label.
+    if times and times[0] < len(row) and row[times[0]][:1].isdecimal():
+        return False
     labels = [at for at, cell in enumerate(row) if _LABEL.fullmatch(cell)]
     if not labels:
         return False

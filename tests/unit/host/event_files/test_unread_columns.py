@@ -63,6 +63,7 @@ def test_dates_with_a_doubtful_zone_are_dates_too(shoal: Tables) -> None:
         ('a,n\nx,"1,234.5"\n', [{"a": "x", "n": 1234.5}]),
         ("a;n\nx;\u22125\n", [{"a": "x", "n": -5}]),
         ("wh;n;v\n1.500;2,5;1.2\n", [{"wh": 1500, "n": 2.5, "v": "1.2"}]),
+        ("a;n\nx;+00,5\nx;-05,5\n", [{"a": "x", "n": -5.5}]),
         ("a;n\nx;1,500\n", [{"a": "x", "n": 1.5}, {"a": "x", "n": 1500}]),
     ],
     ids=lambda each: each[:30] if isinstance(each, str) else "",
