@@ -36,7 +36,7 @@ _GROUPED: Final = {
 """For each decimal sign, matches a number that has separators between its thousands."""
 _SHORT: Final = re.compile(r"^(?:\+|(-))?(?=[.,][0-9])")
 _PADDING: Final = re.compile(r"^(?:\+(?=[0-9])|(-))?(?:0+(?=[0-9]+,[0-9]))?")
-"""Matches a plus sign, and zeros before a number with a comma. Other zeros may belong to a code, such as 007 or 01.2."""
+"""Matches a plus sign, and zeros before a number with a comma. Other zeros may belong to a code, as in 01.2."""
 
 
 class NotNumberError(ValueError):
