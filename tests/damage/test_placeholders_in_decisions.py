@@ -255,7 +255,9 @@ async def test_tables_show_the_gaps(tmp_path: Path) -> None:
         assert [(row["$lost"], row["data.$lost"]) for row in rows(table)] == [("", "true"), ("true", "")]
         file = tmp_path / "s.csv"
         await asyncio.to_thread(file.write_text, table)
-        appended = await command("append", "copy", "t", "--file", str(file), "--url", node.url)
+        appended = await command(
+            "append", "copy", "t", "--file", str(file), "--time-column", "time", "--url", node.url
+        )
         assert "marks lost events" in appended.stderr
         marked = await node.call("GET", "/v1/series?field=n&format=csv&stream=s&bom=true")
         assert marked.body.startswith(b"\xef\xbb\xbfstream_id,")
