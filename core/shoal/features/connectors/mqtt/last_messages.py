@@ -28,7 +28,7 @@ import msgspec
 
 from shoal.errors import StreamNotFound, StreamTombstoned
 from shoal.features.connectors.connector import ConnectorContext
-from shoal.features.connectors.mqtt.mapping import Converted
+from shoal.features.connectors.mqtt.mapping import Converted, unmarked
 from shoal.features.connectors.mqtt.packets import Message
 from shoal.features.connectors.mqtt.redeliveries import digest
 
@@ -43,8 +43,8 @@ _NOT_RETAINED: Final = "-"
 _AS_STORED: Final = "="
 """Stands for the digest of a retained message that is also the last stored one."""
 
-_Place = tuple[str, bytes | None]
-"""A stream's id and an event's metadata, which names its topic, and so tells apart the topics that share a stream."""
+_Place = tuple[str, bytes]
+"""A stream's id and an event's `unmarked` metadata, which tells apart the topics that share a stream."""
 
 
 class Last(NamedTuple):
@@ -186,16 +186,16 @@ def _by_place(converted: Converted) -> dict[_Place, list[str]]:
     """Return the digests of the data of a message's events, newest first."""
     digests: dict[_Place, list[str]] = {}
     for stream_id, event, _ in reversed(converted.events):
-        digests.setdefault((stream_id, event.metadata), []).append(short_digest(event.data))
+        digests.setdefault((stream_id, unmarked(event.metadata)), []).append(short_digest(event.data))
     return digests
 
 
 async def _search(context: ConnectorContext, messages: Iterable[Converted]) -> dict[_Place, list[str]]:
     """Find as many of the last stored events in each place as the messages have there. Return them as `_by_place`."""
-    wanted: dict[str, Counter[bytes | None]] = defaultdict(Counter)
+    wanted: dict[str, Counter[bytes]] = defaultdict(Counter)
     for converted in messages:
         for stream_id, event, _ in converted.events:
-            wanted[stream_id][event.metadata] += 1
+            wanted[stream_id][unmarked(event.metadata)] += 1
     digests: dict[_Place, list[str]] = defaultdict(list)
     for stream_id, missing in wanted.items():
         start = None
@@ -205,9 +205,9 @@ async def _search(context: ConnectorContext, messages: Iterable[Converted]) -> d
             while missing.total() and searched < _SEARCHED_EVENTS:
                 page = await context.store.streams.read_page(stream_id, start, count, "backward")
                 for each in page.events:
-                    if missing[each.metadata_raw]:
-                        missing[each.metadata_raw] -= 1
-                        digests[stream_id, each.metadata_raw].append(short_digest(each.data_raw))
+                    if missing[metadata := unmarked(each.metadata_raw)]:
+                        missing[metadata] -= 1
+                        digests[stream_id, metadata].append(short_digest(each.data_raw))
                 if page.next is None:
                     break
                 start = page.next

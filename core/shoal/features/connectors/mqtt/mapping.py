@@ -35,6 +35,8 @@ _SAMPLE_TOPIC: Final = "/".join("x" * 9)
 """A topic of nine levels, with which the templates are tried before any message arrives."""
 _NOTIFICATION: Final = re.compile(rb'\{"id":"([0-9a-f-]{36})","state":')
 """The beginning of an alarm's notification. Its id shows which store has sent it (see `marked_id`)."""
+_RETAINED: Final = b',"retained":true}'
+"""The end of the metadata of an event whose age is unknown, because its message was replayed."""
 
 
 class Mapped(NamedTuple):
@@ -67,6 +69,12 @@ class Converted(NamedTuple):
 
 def _size_bytes(mapped: Mapped) -> int:
     return len(mapped.stream_id) + proposed_bytes(mapped.event)
+
+
+def unmarked(metadata: bytes | None) -> bytes:
+    """Return an event's metadata as it is for a new message of the same topic, which lacks the key `retained`."""
+    metadata = metadata or b""
+    return metadata.removesuffix(_RETAINED) + b"}" if metadata.endswith(_RETAINED) else metadata
 
 
 def origin_of(store: str, history: str) -> str:
@@ -151,13 +159,12 @@ class Mapping:
             raise InvalidRequest("the properties of the message are too large")
         stream_id, event_type, metadata = names
         data, content_type, value = data_of(message.payload, self._limits)
-        self._check_size(data, metadata)
         # False is `own_id`: the sender did not choose the id, so it cannot be a duplicate. The two Nones mean metadata
         # in JSON, and no tags.
         event = TimedEvent(event_id, False, event_type, data, content_type, metadata, None, None)  # noqa: FBT003
         # This warns of a payload that could only be stored as text or bytes.
         plain = Mapped(stream_id, event, fallback_of(message.payload, value))
-        return self._with_fields(plain, message, (value,), now_us)
+        return self._completed(plain, message, (value,), now_us)
 
     def split(self, message: Message, whole: Mapped, new_id: Callable[[], bytes], now_us: int) -> Converted:
         """Return the events to store for a message, given the result of `event_of`."""
@@ -178,8 +185,7 @@ class Mapping:
         total_bytes = 0
         for levels, data in items_of(whole.data, self.lists, self._limits):
             event = replace(whole, event_id=new_id(), event_type=event_type, data=data, occurred_us=None)
-            self._check_size(data, event.metadata or b"")
-            mapped = self._with_fields(Mapped(stream_id, event, None), message, levels, now_us)
+            mapped = self._completed(Mapped(stream_id, event, None), message, levels, now_us)
             total_bytes += _size_bytes(mapped)
             if total_bytes > most_bytes:
                 raise InvalidRequest(
@@ -188,9 +194,17 @@ class Mapping:
                 )
             yield mapped
 
-    def _check_size(self, data: bytes, metadata: bytes) -> None:
-        if len(data) + len(metadata) > self._limits.event_bytes:
+    def _completed(self, plain: Mapped, message: Message, levels: Levels, now_us: int) -> Mapped:
+        """Return the event of a message or an item as it is stored. Raises InvalidRequest if it is too large."""
+        stream_id, event, warning = self._with_fields(plain, message, levels, now_us)
+        if message.replayed:
+            # A time in the future tells no age: the sender's clock is wrong, and latest values use the time of arrival.
+            has_age = event.occurred_us is not None and event.occurred_us <= now_us
+            metadata = unmarked(event.metadata)
+            event = replace(event, metadata=metadata if has_age else metadata[:-1] + _RETAINED)
+        if len(event.data) + len(event.metadata or b"") > self._limits.event_bytes:
             raise InvalidRequest(f"the event would have more than {self._limits.event_bytes} bytes")
+        return Mapped(stream_id, event, warning)
 
     def _with_fields(self, plain: Mapped, message: Message, levels: Levels, now_us: int) -> Mapped:
         """Give an event the time, the type and the stream that the fields of its message or its item name."""
