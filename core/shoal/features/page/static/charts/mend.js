@@ -1,4 +1,4 @@
-// The dialog in which an admin takes false readings out of a chart, or joins an earlier stream to it.
+// The dialog in which an admin takes false readings out of a chart, declares its pace, or joins an earlier stream to it.
 
 import { get, inStore, request } from "../api.js";
 import { h } from "../dom.js";
@@ -33,7 +33,7 @@ function edit(chart, { defaults, override }) {
 		Object.keys({ ...override.fields, ...defaults.fields }).find((each) => sameField(each, query.field)) ?? query.field;
 	const own = override.fields?.[name] ?? {};
 	const read = (more) => get(inStore("series"), { field: name, states, points: 1, ...more });
-	const mends = () => ({ valid: valid.value(), ignore: periods.value() });
+	const mends = () => ({ valid: valid.value(), ignore: periods.value(), reports_every: pace.value() });
 	const effect = outcome(async () => {
 		const series = await read({ ...query, preview: JSON.stringify(mends()) });
 		const { ignored = 0, sampled } = series;
@@ -41,11 +41,12 @@ function edit(chart, { defaults, override }) {
 		return h(
 			"b",
 			{},
-			`This takes out ${number(ignored)} of ${all} in ${sampled ? "a sample of " : ""}the whole history.`,
+			`This takes out ${number(ignored)} of ${all} in ${sampled ? "a sample of " : ""}the whole history, counting those that have failed.`,
 		);
 	});
 	const valid = validRange(own.valid ?? [], effect.update);
 	const periods = periodList(own.ignore ?? [], chart, effect.update);
+	const pace = declaredPace(own.reports_every ?? "", effect.update);
 	const continued = override.continues ?? defaults.continues ?? "";
 	const earlier = earlierStream(continued, query.stream, read);
 	async function save() {
@@ -56,7 +57,12 @@ function edit(chart, { defaults, override }) {
 	const about = hint(
 		"No event changes. A reading outside the valid range can still fire an alarm, but cannot end one. You can undo this until retention removes the readings.",
 	);
-	openDialog(TITLE, [about, !states && valid.element, periods.element, effect.element, earlier.element], "Save", save);
+	openDialog(
+		TITLE,
+		[about, !states && valid.element, periods.element, effect.element, pace.element, earlier.element],
+		"Save",
+		save,
+	);
 	effect.update();
 }
 
@@ -76,6 +82,13 @@ function validRange(ends, oninput) {
 		return low === null && high === null ? null : [low, high];
 	}
 	return { element: sideBySide(fields), value };
+}
+
+/** The field for `reports_every`. It is checked only when it is left, because its beginning is no duration yet. */
+function declaredPace(value, onchange) {
+	const help = "A duration such as 30s, 5m or 1d. A pause of over 3.5 times that then counts as an outage.";
+	const element = field("Reports every", null, { value, placeholder: "guessed from the readings", help, onchange });
+	return { element, value: () => inputOf(element).value.trim() || null };
 }
 
 /** The ignored periods. A new one begins as the time that `chart` shows. */

@@ -13,7 +13,7 @@ const cleared = (values) => Object.fromEntries(Object.keys(values).map((key) => 
 
 /** The patch that restores how a stream is shown. It keeps the overrides that mend its history. */
 export function resetChanges({ continues, fields = {}, ...shown }) {
-	const each = Object.entries(fields).map(([name, { valid, ignore, ...own }]) => [name, cleared(own)]);
+	const each = Object.entries(fields).map(([name, { valid, ignore, reports_every, ...own }]) => [name, cleared(own)]);
 	return { ...cleared(shown), fields: Object.fromEntries(each) };
 }
 

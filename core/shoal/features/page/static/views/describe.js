@@ -45,7 +45,7 @@ export async function openDescriptionDialog(id, onSaved) {
 	show(override, latest.streams[0]?.fields.map(({ field }) => field) ?? []);
 	// A field whose readings are all ignored has no chart in its tile.
 	const mended = Object.entries(override.fields ?? {})
-		.filter(([, { valid, ignore }]) => valid || ignore)
+		.filter(([, { valid, ignore, reports_every }]) => valid || ignore || reports_every)
 		.map(([field]) => link("chart", { stream: id, field, range: "All" }, "Mended history of ", text(field)));
 	const parts = [hint(text(id)), content, mended, button("Use the defaults", reset)];
 	if (!document.querySelector("dialog")) openDialog(TITLE, parts, "Save", save); // not twice after a double click
