@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 from shoal.features.page.files import FILES
+from shoal.model.series.flags import FLAGS
 from tests.support.fixtures import tokens
 from tests.support.fixtures.http_node import running_node
 
@@ -14,6 +15,11 @@ CONTENTS = {path.relative_to(FILES).as_posix(): path.read_bytes() for path in FI
 def test_the_page_never_parses_text_as_html() -> None:
     everything = b"".join(CONTENTS.values())
     assert re.findall(rb"innerHTML|outerHTML|insertAdjacentHTML|document\.write|DOMParser", everything) == []
+
+
+def test_the_page_knows_the_names_of_all_flags() -> None:
+    (listed,) = re.findall(r"const FLAGS = \[(.*?)\]", CONTENTS["charts/readings.js"].decode(), re.DOTALL)
+    assert {*re.findall(r'"(.*?)"', listed)} == FLAGS.keys()
 
 
 async def test_every_file_is_served_with_its_policy_and_can_be_cached(tmp_path) -> None:

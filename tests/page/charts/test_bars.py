@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import csv
+import json
 import re
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -12,6 +14,8 @@ from playwright.sync_api import Page, expect
 from shoal import ANY_VERSION, NewEvent
 from tests.support.farm import DAY, record
 from tests.support.fixtures.page import check_view, follow, press
+from tests.support.servers.mosquitto import Mosquitto
+from tests.support.waiting import eventually_sync
 
 METER = {"label": "Energy", "unit": "kWh", "counter": True}
 
@@ -198,3 +202,43 @@ def test_co2_has_ppm_only_while_its_reading_cannot_be_a_percentage(page, visit, 
         visit("chart?stream=room&field=co2&range=Hour")
         page.reload()
         expect(page.locator(".values strong")).to_have_text(shown)
+
+
+def test_the_bars_of_a_net_meter_go_below_zero_also_live(page, visit, node, store) -> None:
+    config = {
+        "state_topic": "grid",
+        "name": "Grid",
+        "state_class": "total",
+        "unit_of_measurement": "kWh",
+        "device_class": "energy",
+    }
+    with closing(Mosquitto()) as broker:
+        broker.start()
+        broker.publish("homeassistant/sensor/grid/config", json.dumps(config), retain=True)
+        node.call("PUT", f"/v1/stores/{store.name}/inputs/home", {"url": broker.url, "discover": True})
+        readings = {600: 10, 540: 50, 480: 48, 420: 20, 360: -30, 300: -40, 1: -40}
+        record(store, "home/grid", "message", [(ago, {"value": total}) for ago, total in readings.items()])
+        latest = f"/v1/stores/{store.name}/latest?stream=home/grid"
+        eventually_sync(lambda: node.call("GET", latest)["streams"][0]["fields"][0]["counter"])
+        visit("chart?stream=home/grid&field=value&range=Day")
+        total = page.locator(".values strong")
+        expect(total).to_have_text("-50 kWh")
+        assert [tip.rpartition(": ")[2] for tip in read_bars(page)[1:4]] == ["40 kWh", "-2 kWh", "-28 kWh"]
+        expect(page.locator(".chart")).to_contain_text("at least -50 kWh and at most 40 kWh")
+        for reading in (-41, -43, -90):
+            record(store, "home/grid", "message", [(0, {"value": reading})])
+            expect(total).to_have_text(f"{reading - 10} kWh")
+        expect(page.locator(".reset")).to_have_count(0)
+        check_view(page, "chart-net-meter")
+
+
+def test_a_small_step_back_of_a_net_meter_is_no_noise_and_needs_no_reload(page, visit) -> None:
+    script = """async (resets) => {
+        const { addReading, barExtent, periodFor, runsBothWays } = await import("./page/charts/bars.js");
+        const { Line, single } = await import("./page/charts/line.js");
+        const line = new Line("grid", "", [single(1000, -40)], { resets });
+        const bars = [{ value: 40, reading: 50 }, { value: -2, reading: 48 }];
+        return [addReading(line, single(2000, -41), periodFor(1)), barExtent(bars, runsBothWays(line))];
+    }"""
+    visit("streams")
+    assert [page.evaluate(script, resets) for resets in (False, None)] == [[True, [-2, 40]], [False, [0, 40]]]

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from datetime import UTC, datetime, timedelta
-from itertools import accumulate
+from itertools import accumulate, cycle
 
+import pytest
 from playwright.sync_api import Page, expect
 
 from shoal import ANY_VERSION, NewEvent
@@ -12,13 +14,13 @@ from tests.page.test_large_chart import downloaded
 from tests.support.farm import DAY, record
 from tests.support.fixtures.page import check_view, fill, follow, press
 
-UNDRAWN_MINUTES = """async ([minutes, value, from]) => {
-    const { Line, single } = await import("./page/charts/line.js");
-    const times = minutes.map((each) => each * 60_000);
-    const until = times.pop();
-    const line = new Line("air", "", times.map((ms) => single(ms, value)), { regular: false });
-    const drawn = line.runs(from * 60_000, until).map((run) => run.at(-1).ms - Math.max(from * 60_000, run[0].ms));
-    return drawn.reduce((rest, ms) => rest - ms, until) / 60_000 - from;
+MAY = datetime(2024, 5, 1, tzinfo=UTC)
+UNDRAWN_MINUTES = """async ([stream, from, until]) => {
+    const { Series } = await import("./page/charts/series.js");
+    const series = new Series({ query: { stream, field: "power" } });
+    await series.load({ from: new Date(from).toISOString(), until: new Date(until).toISOString() }, 500);
+    const drawn = series.lines[0].runs(from, until).map((run) => run.at(-1).ms - Math.max(from, run[0].start));
+    return drawn.reduce((rest, ms) => rest - ms, until - from) / 60_000;
 }"""
 MINUTES_SINCE_END = """async (stream) => {
     const { Series } = await import("./page/charts/series.js");
@@ -36,9 +38,8 @@ DRAWN_AGES = """async (stream) => {
 
 
 def record_in_may(store, stream: str, field: str, by_minute: dict[int, float]) -> None:
-    start = datetime(2024, 5, 1, tzinfo=UTC)
     events = [
-        NewEvent("read", {field: value}, occurred_at=start + timedelta(minutes=minute))
+        NewEvent("read", {field: value}, occurred_at=MAY + timedelta(minutes=minute))
         for minute, value in by_minute.items()
     ]
     store.streams.append(stream, ANY_VERSION, events)
@@ -49,24 +50,80 @@ def save(page: Page) -> None:
     expect(page.get_by_role("dialog")).to_have_count(0)
 
 
-def test_an_outage_of_an_uneven_sensor_is_a_gap_but_a_rest_is_not(page, visit) -> None:
+def test_an_outage_of_an_uneven_sensor_is_a_gap_but_a_rest_is_not(page, visit, store) -> None:
     uneven = [2, 30, 7, 25, 4, 13] * 12
+    # At an outage, the last number holds for the sensor's mean pace, which is 13 minutes.
     cases = {
-        "some hours": ([*uneven, 480, *uneven], 20, 0, 480),
-        "some days": ([*uneven, 3 * DAY, *uneven], 20, 0, 3 * DAY),
-        "at the end": ([*uneven, 480], 20, 0, 480),
-        "at the start": ([480, *uneven], 20, 400, 80),
-        "a solar panel at night": ([*uneven, 480, *uneven], 0, 0, 0),
-        "a kettle on standby": ([1, 1, 1, 400] * 9, 0.4, 0, 0),
-        "a door at night": ([*uneven, 480, *uneven], "closed", 0, 0),
-        "a dead door": ([*uneven, 3 * DAY], "closed", 0, 47 * 60),
-        "a door that died before the range": ([3 * DAY], "closed", 2 * DAY, DAY),
+        "some hours": ([*uneven, 480, *uneven], [20], 0, 480 - 13),
+        "some days": ([*uneven, 3 * DAY, *uneven], [20], 0, 3 * DAY - 13),
+        "at the end": ([*uneven, 480], [20], 0, 480 - 13),
+        "at the start": ([*uneven, 480, *uneven], [20], sum(uneven) + 400, 80),
+        "a solar panel at night": ([*uneven, 480, *uneven], [0], 0, 0),
+        "a kettle on standby": ([1, 1, 1, 400] * 9, [2000, 1990, 1980, 0.4], 0, 0),
+        "a door at night": ([*uneven, 480, *uneven], ["closed"], 0, 0),
+        "a dead door": ([*uneven, 3 * DAY], ["closed"], 0, 47 * 60),
+        "a door that died before the range": ([3 * DAY], ["closed"], 2 * DAY, DAY),
     }
     visit("streams")
-    for name, (pauses, value, since, undrawn) in cases.items():
-        assert page.evaluate(UNDRAWN_MINUTES, [[*accumulate(pauses, initial=0)], value, since]) == undrawn, (
-            name
-        )
+    expect(page.locator("h1")).to_have_text("Streams")
+    found = {}
+    for name, (pauses, values, since, _) in cases.items():
+        *minutes, end = accumulate(pauses, initial=0)
+        record_in_may(store, name, "power", dict(zip(minutes, cycle(values), strict=False)))
+        times_ms = [(MAY + timedelta(minutes=each)).timestamp() * 1000 for each in (since, end)]
+        found[name] = page.evaluate(UNDRAWN_MINUTES, [name, *times_ms])
+    # A line begins with the interval of its first reading.
+    assert found == pytest.approx({name: undrawn for name, (*_, undrawn) in cases.items()}, abs=10)
+
+
+def test_a_declared_pace_breaks_the_line_and_outlasts_the_defaults(page, visit, store, node) -> None:
+    record(store, "tank", "read", [(age, {"level": age}) for age in (600, 590, 300, 297, 290, 5)])
+    visit("chart?stream=tank&field=level&range=Day")
+    line, dialog = page.locator(".line"), page.get_by_role("dialog")
+    expect(line).to_have_attribute("d", re.compile(r"^M[^M]*$"))
+    press(page, "Mend the history")
+    fill(dialog, {"Reports every": "5m"})
+    check_view(page, "chart-mend-pace")
+    save(page)
+    expect(line).to_have_attribute("d", re.compile(r"^(M[^M]*){3}$"))
+    check_view(page, "chart-declared-pace")
+
+    visit("stream?id=tank")
+    press(page, "Edit")
+    press(page, "Use the defaults")
+    save(page)
+    press(page, "Edit")
+    follow(dialog, "Mended history of level")
+    press(page, "Mend the history")
+    expect(dialog.get_by_label("Reports every")).to_have_value("5m")
+    fill(dialog, {"Reports every": ""})
+    save(page)
+    assert node.call("GET", f"/v1/stores/{store.name}/overrides?stream=tank")["override"] == {}
+
+
+def test_the_node_is_asked_whether_the_silence_before_a_live_reading_was_an_outage(
+    page, visit, store
+) -> None:
+    script = """async (minutes) => {
+        const { Series } = await import("./page/charts/series.js");
+        const series = new Series({ query: { stream: "air", field: "celsius" } });
+        await series.load({}, 300);
+        const timestamp = new Date(Date.now() + minutes * 60_000).toISOString();
+        series.add({ stream_id: "air", event_type: "read", timestamp, data: { celsius: 21 } });
+        return series.stale;
+    }"""
+    record(store, "air", "read", [(age, {"celsius": 20}) for age in range(600, -1, -5)])
+    visit("streams")
+    expect(page.locator("h1")).to_have_text("Streams")
+    assert [page.evaluate(script, minutes) for minutes in (5, 70)] == [False, True]
+
+
+def test_a_sloped_line_breaks_where_a_reading_has_failed(page, visit, store) -> None:
+    readings = [(age, {"celsius": -127 if age in {700, 690} else 20}) for age in range(1400, -1, -10)]
+    record(store, "air", "read", readings)
+    visit("chart?stream=air&field=celsius&range=Day")
+    expect(page.locator(".chart")).to_contain_text("highest 20 °C.2 readings ignored as faulty.")
+    assert page.evaluate(DRAWN_AGES, "air") == [[1400, 700], [680, 0]]
 
 
 def test_the_line_of_a_dead_probe_ends_although_its_device_goes_on(page, visit, store) -> None:
@@ -80,7 +137,7 @@ def test_the_line_of_a_dead_probe_ends_although_its_device_goes_on(page, visit, 
         )
         visit(f"chart?stream={stream}&field=celsius&range=Day")
         expect(page.locator(".badge", has_text="silent")).to_be_visible()
-        assert page.evaluate(MINUTES_SINCE_END, stream) - (700 if failure else 705) in range(-1, 3)
+        assert page.evaluate(MINUTES_SINCE_END, stream) - 700 in range(-1, 3)
         check_view(page, f"dead-probe-{stream}")
 
 

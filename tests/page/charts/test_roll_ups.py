@@ -65,7 +65,7 @@ def test_coarse_roll_ups_are_named_and_have_gaps_only_at_outages(page, visit, st
     roll_up(store)
     visit(between(0.5, 20.5))
     expect(page.locator(".chart")).to_contain_text(f"23:30:00 +05:30, {NOTE} into intervals of 1 hour.")
-    assert drawn(page) == [(0, 47), (62, 100)]
+    assert drawn(page) == [(0, 48), (62, 100)]
     check_view(page, "chart-roll-ups")
     visit(between(0.5, 20.5, "door"))
     expect(page.locator(".state:not(.inactive)")).not_to_have_count(0)

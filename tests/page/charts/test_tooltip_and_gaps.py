@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from itertools import accumulate
 from random import Random
 
@@ -10,12 +11,12 @@ from playwright.sync_api import Page, expect
 from tests.support.farm import DAY, record
 from tests.support.fixtures.page import check_view
 
-GAPS = """async ([times, paceS]) => {
-    const { Line, single } = await import("./page/charts/line.js");
-    const info = { regular: true, interval_us: paceS * 1e6, epoch_us: times.at(-1) * 1e6 };
-    const line = new Line("air", "", times.map((time) => single(time * 1000, 1)), info);
-    const runs = line.runs(0, times.at(-1) * 1000);
-    return runs.slice(1).map((run, index) => (run[0].ms - runs[index].at(-1).ms) / 1000);
+GAPS = """async ([stream, field, from, until]) => {
+    const { Series } = await import("./page/charts/series.js");
+    const series = new Series({ query: { stream, field } });
+    await series.load({ from: new Date(from).toISOString(), until: new Date(until).toISOString() }, 500);
+    const runs = series.lines[0].runs(from, until).map((run) => run.filter(({ added }) => !added));
+    return runs.slice(1).map((run, index) => run[0].start - runs[index].at(-1).ms);
 }"""
 
 
@@ -24,26 +25,48 @@ def point_at(page: Page, share: float) -> None:
     page.mouse.move(box["x"] + box["width"] * share, box["y"] + box["height"] / 2)
 
 
-def test_only_outages_are_gaps_when_the_pace_changes(page, visit) -> None:
+def gaps_s(page: Page, store, stream: str, pauses_s: list[int], value: object) -> list[int]:
+    """Record readings until now. Return the pause that each gap of their line stands for."""
+    expect(page.locator("h1")).to_have_text("Streams")
+    times_s = [*accumulate(pauses_s, initial=0)]
+    record(store, stream, "read", [((times_s[-1] - each) / 60, {"level": value}) for each in times_s])
+    now_ms = time.time_ns() // 10**6
+    found = page.evaluate(GAPS, [stream, "level", now_ms - (times_s[-1] + 60) * 1000, now_ms])
+    # A gap is measured between intervals, so it is a little shorter than its pause.
+    return [min(pauses_s, key=lambda pause_s: abs(pause_s - each / 1000)) for each in found]
+
+
+def test_only_outages_are_gaps_when_the_pace_changes(page, visit, store) -> None:
     random = Random(1)
-    dense, sparse = [30] * 20, [3600] * 20
+    dense, sparse = [30] * 300, [3600] * 20
     on_change = [round(random.expovariate(1 / 900)) + 1 for _ in range(200)]
     cases = {
         "sparse before dense": (sparse + dense, []),
-        "dense before sparse": (dense + sparse, []),
+        # Nothing before the first long pause tells it from an outage.
+        "dense before sparse": (dense + sparse, [3600]),
         "three early readings": ([86_400] * 3 + dense, []),
         "a pause before the live readings": ([*sparse, 5000, *dense], []),
         "changes before regular readings": (on_change + dense, []),
         "a lost reading": ([*sparse, 7200, *sparse, *dense], []),
         "an outage in the history": ([*sparse, 20_000, *sparse, *dense], [20_000]),
-        "an outage before a slower pace": ([*dense, 600, *dense, *sparse], [600]),
+        "an outage before a slower pace": ([*dense, 600, *dense, *sparse], [600, 3600]),
         "an outage between both": ([*sparse, 86_400, *dense], [86_400]),
-        "one reading within an outage": ([*dense, 900, 800, *dense], [900, 800]),
-        "one early reading": ([86_400, *dense], [86_400]),
+        "one reading within an outage": ([*dense, 900, 800, *dense], [900]),
+        "a reading a day before the others": ([86_400, *dense], []),
+        "a reading two days before the others": ([172_800, *dense], [172_800]),
     }
     visit("streams")
-    for name, (distances, gaps) in cases.items():
-        assert page.evaluate(GAPS, [[*accumulate(distances, initial=0)], distances[-1]]) == gaps, name
+    found = {name: gaps_s(page, store, name, pauses, 1) for name, (pauses, _) in cases.items()}
+    assert found == {name: gaps for name, (_, gaps) in cases.items()}
+
+
+def test_the_states_of_a_steady_sensor_have_a_gap_at_an_outage_but_not_at_a_slower_pace(
+    page, visit, store
+) -> None:
+    dense, sparse = [30] * 20, [3600] * 20
+    visit("streams")
+    assert gaps_s(page, store, "pump", [*dense, 600, *dense], value=True) == [600]
+    assert gaps_s(page, store, "fan", [*sparse, 20_000, *sparse, *dense], value=True) == [20_000]
 
 
 def test_the_tooltip_has_the_lines_that_are_drawn_at_the_pointer(page, visit, store) -> None:
@@ -67,7 +90,7 @@ def test_the_tooltip_has_the_lines_that_are_drawn_at_the_pointer(page, visit, st
 
 def test_a_short_range_knows_the_pace_before_it(page, visit, store) -> None:
     live = [half / 2 for half in range(40, 0, -1)]
-    histories = {"hourly": range(1270, 69, -60), "interrupted": range(170, 69, -1)}
+    histories = {"hourly": range(1270, 69, -60), "interrupted": range(270, 69, -1)}
     for stream, history in histories.items():
         record(store, stream, "measured", [(age, {"celsius": 20}) for age in (*history, *live)])
     visit("chart?stream_pattern=*&field=celsius&range=Hour")

@@ -25,7 +25,7 @@ function asNumber(value) {
 }
 
 // Strings and arrays have properties, such as `length`, that are not part of the data.
-const member = (value, key) =>
+export const member = (value, key) =>
 	value && typeof value === "object" && Object.prototype.propertyIsEnumerable.call(value, key) ? value[key] : null;
 
 /** The value in a field, or null. A name with dots may also be a single key. */
@@ -50,9 +50,3 @@ export function numericFields(data, limit = 100) {
 
 /** A time of an override, which is RFC 3339 or microseconds. */
 export const overrideMs = (time) => Number(time) / 1000 || new Date(time).getTime();
-
-/** Whether the overrides of a field of /v1/latest take a live reading out. */
-export function isIgnored({ valid, ignore }, value, ms) {
-	if (typeof value === "number" && (value < (valid?.[0] ?? value) || value > (valid?.[1] ?? value))) return true;
-	return Boolean(ignore?.some(([from, until]) => overrideMs(from) <= ms && ms <= overrideMs(until)));
-}

@@ -54,10 +54,15 @@ export const periodFor = (lengthMs, leastMs = 0) =>
 /** The start and the end of the whole periods that cover a range. */
 export const wholePeriods = (period, from, until) => [period.start(from), period.start(until - 1, 1)];
 
+/** Whether a counter may run backwards, also below zero, as the meter of a house that feeds in does. */
+export const runsBothWays = ({ info }) => info?.resets === false;
+
 /** Add a live reading to the bars of `line`. Return false if only the node can tell what it adds, as after a jump. */
 export function addReading(line, point, period) {
 	const before = line.points.at(-1);
-	const continues = point.last >= RESET_BELOW * before?.last && before.last >= RESET_BELOW * point.last;
+	const sign = runsBothWays(line) && point.last < 0 ? -1 : 1;
+	const [reading, former] = [sign * point.last, sign * before?.last];
+	const continues = reading >= RESET_BELOW * former && former >= RESET_BELOW * reading;
 	if (!continues || point.ms < before.ms || point.ms === period.start(point.ms)) return false;
 	const [start, increase] = [period.start(point.ms), point.last - before.last];
 	if (before.start === start && "increase" in before) {
@@ -98,10 +103,10 @@ export function coveredTime({ points, countedFromMs, silentAtMs }, period, from,
 	return goesOn ? `since ${first}` : `from ${first} to ${name(lastMs)}`;
 }
 
-/** The lowest and the highest value of the axis. A small dip of a counter is noise, and is drawn as zero. */
-export function barExtent(bars) {
+/** The lowest and the highest value of the axis. A small dip is noise, and is drawn as zero, unless `bothWays`. */
+export function barExtent(bars, bothWays) {
 	const highest = bars.reduce((most, { value }) => Math.max(most, value), 0);
-	const isNoise = ({ value, reading }) => -value <= (highest / 10 || Math.abs(reading) / 1000);
+	const isNoise = ({ value, reading }) => !bothWays && -value <= (highest / 10 || Math.abs(reading) / 1000);
 	const lowest = bars.reduce((least, bar) => (isNoise(bar) ? least : Math.min(least, bar.value)), 0);
 	return [lowest, highest];
 }

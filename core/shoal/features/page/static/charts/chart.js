@@ -8,12 +8,12 @@ import { coalesced, repeat } from "../polling.js";
 import { nodeNowMs, status } from "../status.js";
 import { address, badge, hint, problem, row, stack, text } from "../widgets.js";
 import { alarmsOf } from "./alarms.js";
-import { barExtent, barShapes, barsOf, coveredTime, totalOf, wholePeriods } from "./bars.js";
-import { levelOf } from "./line.js";
+import { barExtent, barShapes, barsOf, coveredTime, runsBothWays, totalOf, wholePeriods } from "./bars.js";
+import { levelOf, spansNorth } from "./line.js";
 import { bandShapes, box, keepOnScreen, label, lineShapes, lineStyle, path, stateStyle } from "./plot.js";
 import { DAY_MS, RANGES } from "./ranges.js";
 import { clamp, formatValue, percent, timeTicks, valueTicks } from "./scales.js";
-import { isDanger } from "./sensors.js";
+import { AGE_UNKNOWN, FAILED, isDanger, NO_VALUE } from "./sensors.js";
 import { Series } from "./series.js";
 
 const CLOCK_SLACK_MS = 60_000;
@@ -233,13 +233,14 @@ export class Chart {
 	/** The shapes, ticks and summary of a chart of bars. */
 	#bars() {
 		const { lines, bars, x, style } = this.#view;
-		const [lowest, highest] = barExtent([...bars.values()].flat());
+		const [lowest, highest] = barExtent([...bars.values()].flat(), lines.some(runsBothWays));
 		const [grid, axis] = this.#scale(lowest, highest);
 		const y = (value) => this.#view.y(lowest ? value : Math.max(0, value));
 		const group = (line, index) => h("g", { class: style(line) }, barShapes(bars.get(line), index, lines.length, x, y));
 		const isLate = [...bars.values()].flat().some(({ since, value }) => since && value);
 		const legend = isLate ? ". A pale bar includes the gap before it" : "";
-		const summary = `Increase per ${this.period.name}, at most ${this.#format(highest)}${legend}`;
+		const least = lowest ? `at least ${this.#format(lowest)} and ` : "";
+		const summary = `Increase per ${this.period.name}, ${least}at most ${this.#format(highest)}${legend}`;
 		return [[grid, lines.map(group)], axis, summary];
 	}
 
@@ -294,8 +295,12 @@ export class Chart {
 		const point = line.points.at(-1);
 		const ageMs = this.range.until ? 0 : end - point?.ms;
 		const own = bars?.get(line);
-		const value = bars ? (own?.length ? totalOf(own) : undefined) : point?.last;
+		const failed = !this.range.until && line.failed;
+		const isHidden = failed && !isDanger({ ...line.info, value: point?.last });
+		const value = bars ? (own?.length ? totalOf(own) : undefined) : isHidden ? undefined : point?.last;
 		const silent = !this.range.until && end > line.silentAtMs;
+		const isUndated = !this.range.until && !bars && line.retained;
+		const age = isUndated ? AGE_UNKNOWN : (bars ? silent : ageMs > 15_000) && `${duration(ageMs / 1000)} ago`;
 		const since = own?.length > 0 && this.#covered(line);
 		// A detector may send its states as 0 and 1.
 		const shown = line.info?.hazard && value !== undefined ? line.word(String(value)) : value;
@@ -304,11 +309,11 @@ export class Chart {
 			h(
 				"strong",
 				{ class: isDanger({ ...line.info, value }) && "danger" },
-				h("bdi", {}, value === undefined ? "–" : this.#format(shown, line)),
+				h("bdi", {}, value === undefined ? NO_VALUE : this.#format(shown, line)),
 			),
 			since && h("small", {}, ` ${since} `),
-			(bars ? silent : ageMs > 15_000) && h("small", {}, ` ${duration(ageMs / 1000)} ago `),
-			silent && badge(false, "silent"),
+			value !== undefined && age ? h("small", {}, ` ${age} `) : failed && " ",
+			failed ? badge(false, FAILED) : silent && badge(false, "silent"),
 		];
 		if (!this.toggle || !line.label) return h("span", {}, content);
 		const pressed = String(!this.hidden.has(line.label));
@@ -328,7 +333,7 @@ export class Chart {
 			bars && h("span", {}, h("b", {}, this.#format(totalOf(bars))), ` ${this.#covered(this.#view.lines[0])}`),
 			(!this.small || !hasValues) && h("span", {}, summary),
 			[...(this.#view.bars?.values() ?? [])].flat().some(({ reset }) => reset) && resetNote(),
-			ignored > 0 && h("span", {}, `${count(ignored, "reading")} ignored.`),
+			ignored > 0 && h("span", {}, `${count(ignored, "reading")} ignored as faulty.`),
 			alarmNames(this.#view.firings),
 			this.#view.rules.map(({ name, value }) => h("span", {}, "Alarm ", text(name), " watches for ", text(value), ".")),
 			this.lost > 0 && badge(false, `Values may be missing: ${count(this.lost, "event")} lost to damage`),
@@ -361,6 +366,7 @@ export class Chart {
 		const value = ([line, point]) => {
 			const { min, max, readMs } = point;
 			if (readMs && read.length <= FEW_LINES) return [line, point.last, ` (read ${dateTime(new Date(readMs))})`];
+			if (line.info?.direction && spansNorth(min, max)) return [line, point.last, ` (last of ${point.count})`];
 			const spread = min !== max && (!y || read.length <= MANY_LINES);
 			return [
 				line,

@@ -2,7 +2,7 @@
 
 import { h } from "../dom.js";
 import { visible } from "../format.js";
-import { levelOf, levelUntil } from "./line.js";
+import { levelOf, levelUntil, single, spansNorth } from "./line.js";
 
 const INACTIVE = /^(false|off|closed|no|idle|clear|dry|ok|normal|locked)$/i;
 const COLOURS = 6;
@@ -21,8 +21,23 @@ export function stateStyle(state, states, lines) {
 	return `colour-${states.filter((each) => !INACTIVE.test(each)).indexOf(state) % COLOURS}`;
 }
 
+/** Split a run of compass directions where it passes north, so that neither its line nor its band crosses south. */
+function splitAtNorth(run, stepped) {
+	const parts = [[]];
+	for (const [index, point] of run.entries()) {
+		const before = run[index - 1];
+		if (before && spansNorth(stepped ? before.last : levelOf(before), levelOf(point))) {
+			if (stepped) parts.at(-1).push(single(Math.max(before.ms, point.start), before.last));
+			parts.push([]);
+		}
+		parts.at(-1).push(spansNorth(point.min, point.max) ? { ...point, min: point.last, max: point.last } : point);
+	}
+	return parts;
+}
+
 /** The mean as a line, the range from minimum to maximum around it, and dots for lone values and the newest one. */
-export function lineShapes(line, runs, x, y) {
+export function lineShapes(line, whole, x, y) {
+	const runs = line.info?.direction ? whole.flatMap((run) => splitAtNorth(run, line.stepped)) : whole;
 	const steps = (point, before, next) =>
 		`${x(point.start)},${y(before?.last ?? levelOf(point))}V${y(levelOf(point))}H${x(levelUntil(point, next))}`;
 	// The last value of an interval shows only if some time passes before the next one.

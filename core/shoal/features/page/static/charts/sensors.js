@@ -3,13 +3,17 @@
 import { h } from "../dom.js";
 import { count, duration, number } from "../format.js";
 import { nodeNowMs } from "../status.js";
-import { link, text, warning } from "../widgets.js";
+import { badge, link, text, warning } from "../widgets.js";
 import { RANGES } from "./ranges.js";
 
 const SHOWN_READINGS = 200;
 const MIN_READINGS = 10;
 const USUAL_INTERVAL_US = 300e6;
 const HOUR_MS = 3_600_000;
+
+export const FAILED = "sensor failed"; // as the node's warning
+export const AGE_UNKNOWN = "age unknown";
+export const NO_VALUE = "–";
 
 export const lateWarning = (stream) =>
 	stream?.sampled && warning("Too many late events to search, so newer values may exist. Check the sensor's clock.");
@@ -36,16 +40,28 @@ export const isDanger = ({ hazard, value, alarm_state }) => Boolean(hazard) && S
 
 export const reportsDanger = ({ fields }) => fields.some(isDanger);
 
+/** Whether a field has a value to show. A failed one has none, but a detector may be destroyed by what it reported. */
+export const hasValue = (info) => !info.failed || isDanger(info);
+
 export const ageMs = ({ epoch_us }) => Math.max(0, nodeNowMs() - epoch_us / 1000);
-export const ago = (dated) => (ageMs(dated) < 120_000 ? "just now" : `${duration(ageMs(dated) / 1000)} ago`);
+
+/** Words for the age of a field's value. A retained value may have been old when it arrived. */
+export function ago(info) {
+	const age = duration(ageMs(info) / 1000);
+	if (info.retained) return ageMs(info) > HOUR_MS ? `${AGE_UNKNOWN}, at least ${age}` : AGE_UNKNOWN;
+	return ageMs(info) < 120_000 ? "just now" : `${age} ago`;
+}
 
 /** Whether a sensor has missed the readings that it usually sends. */
 export const isSilent = ({ fields: [first] }) => nodeNowMs() * 1000 > (first?.silent_at_us ?? Infinity);
 
-/** A field's latest value, as a link to its chart. It has its age if the stream has gone on for long without it. */
+/** A field's latest value, as a link to its chart. It has its age if it may be much older than the stream's last event. */
 export function latestValue({ title, unit, lines: [{ query, info }] }, stream) {
-	const age = (stream.epoch_us - info.epoch_us) / 1000 > HOUR_MS && ` (${ago(info)})`;
-	const value = h("span", { class: isDanger(info) && "danger" }, text(`${valueText(info)} ${unit}`.trim()), age);
+	const isOld = info.retained || info.failed || (stream.epoch_us - info.epoch_us) / 1000 > HOUR_MS;
+	const shown = hasValue(info)
+		? [text(`${valueText(info)} ${unit}`.trim()), isOld && ` (${ago(info)})`]
+		: badge(false, FAILED);
+	const value = h("span", { class: isDanger(info) && "danger" }, shown);
 	return h("small", {}, link("chart", query, text(title, 40)), " ", value);
 }
 

@@ -1,14 +1,14 @@
 // Loads the lines of one query from the node, and extends them with live events.
 
 import { getLocal, inStore } from "../api.js";
-import { eventMs, isIgnored, keysOf, numberAt, pointer, valueAt } from "../fields.js";
+import { eventMs, keysOf, numberAt, pointer, valueAt } from "../fields.js";
 import { offset, qualified } from "../format.js";
 import { nodeNowMs } from "../status.js";
 import { addReading, periodFor, wholePeriods } from "./bars.js";
 import { Line, single } from "./line.js";
 import { alignedIntervals, widened } from "./ranges.js";
+import { hasUnknownFlags, isLeftOut, isRetained, noteLatest } from "./readings.js";
 
-const LOOK_BACK_POINTS = 60;
 const MAX_LINES = 50;
 const STATE_CHARACTERS = 32;
 
@@ -45,7 +45,9 @@ export class Series {
 		if (fields) this.fieldsOf.set(query.stream, fields);
 		if (!info || (info.counter && !raw)) return;
 		const value = info.kind === "number" ? info.value * factor : String(info.value);
-		this.lines = [new Line(query.stream, label, [single(info.epoch_us / 1000, value)], info)];
+		this.lines = [
+			new Line(query.stream, label, info.value === null ? [] : [single(info.epoch_us / 1000, value)], info),
+		];
 	}
 
 	async load(range, points) {
@@ -70,7 +72,7 @@ export class Series {
 			Object.assign(this, { states, period });
 			const untilMs = Math.min(nodeNowMs(), Date.parse(range.until) || Infinity);
 			const lines = (response.series ?? [response]).map(
-				({ stream_id = stream, points, previous, increase_from_us, gaps_from_us }) => {
+				({ stream_id = stream, points, previous, increase_from_us, gaps_from_us = [] }) => {
 					const all = points.map((point) => this.#point(point));
 					const rolledUpUntil = Date.parse(response.rolled_up_until);
 					for (const point of all) {
@@ -81,10 +83,11 @@ export class Series {
 					if (previous) all.unshift(single(previous.epoch_us / 1000, this.#scaled(previous.value)));
 					const [label, name] = stream ? [this.label] : [stream_id, this.titles.get(stream_id) ?? stream_id];
 					const line = new Line(stream_id, label, all, fields.get(stream_id), name);
+					// A sample has no gaps, and lacks most readings.
+					if (response.sampled) line.holdMs = Math.max(line.holdMs, (2 * response.interval_us) / 1000);
 					return Object.assign(line, { countedFromMs: increase_from_us / 1000, gapsFromUs: gaps_from_us });
 				},
 			);
-			if (range.from && !period) await this.#lookBack(lines, { ...this.query, states, limit }, range);
 			Object.assign(this, { lines, response, counter });
 		} finally {
 			this.#pending = this.info = null;
@@ -92,7 +95,7 @@ export class Series {
 		for (const event of pending) this.add(event, true);
 	}
 
-	/** How many readings the overrides have taken out. */
+	/** How many readings have failed, or were taken out by the overrides. */
 	get ignored() {
 		return (this.response.series ?? [this.response]).reduce((sum, { ignored = 0 }) => sum + ignored, 0);
 	}
@@ -105,18 +108,26 @@ export class Series {
 		this.#pending?.push(event);
 		this.stale ||= "data_base64" in event; // only the node decodes CBOR
 		const value = this.states ? valueAt(data, field) : numberAt(data, field);
+		const line = this.lines.find((each) => each.stream === stream_id);
+		if (hasUnknownFlags(event, line?.info?.field ?? field)) {
+			this.stale ||= Boolean(line) || (value !== null && !this.response.next);
+			return;
+		}
 		if (value === null) return;
 		if (this.states && (typeof value === "object" || value.length > STATE_CHARACTERS)) return;
-		const line = this.lines.find((each) => each.stream === stream_id);
 		// Only the node knows the kind and the interval of a new sensor.
 		const isNew = this.period ? !line?.info?.interval_us : line?.points.length < 4;
 		this.stale ||= line ? isNew || (this.states && typeof value === "number") : !this.response.next;
 		if (!line) return;
 		this.stale ||= !line.stepped && Math.abs(value * this.factor) < line.points.at(-1)?.last / 100; // it may rest from now on
-		if (line.info ? isIgnored(line.info, value, eventMs(event)) : this.ignored) {
+		// Without `info`, the field's codes are unknown.
+		if (line.info ? isLeftOut(line.info, value, eventMs(event)) : !this.states || this.ignored) {
 			this.stale = true; // the node counts it
 			return;
 		}
+		// The node tells whether the silence before this reading was an outage.
+		this.stale ||= eventMs(event) > line.silentAtMs;
+		if (!(eventMs(event) < Math.floor(line.points.at(-1)?.ms))) line.retained = isRetained(event);
 		const point = single(eventMs(event), this.#scaled(value));
 		if (!this.states)
 			[point.min, point.max] = [min_field, max_field].map((name) => this.#scaled(numberAt(data, name) ?? value));
@@ -131,23 +142,12 @@ export class Series {
 	async #readFields(limit) {
 		const { stream, stream_pattern, type, field } = this.query;
 		const { streams } = await getLocal(inStore("latest"), { stream, stream_pattern, limit, with_values: true });
+		noteLatest(streams);
 		const isShown = (each) => sameField(each.field, field) && (!type || each.type === type);
 		const found = streams.filter(({ fields }) => fields.some(isShown));
 		this.titles = new Map(found.map((each) => [each.stream_id, qualified(each)]));
 		this.fieldsOf = new Map(found.map(({ stream_id, fields }) => [stream_id, fields]));
 		return new Map(found.map(({ stream_id, fields }) => [stream_id, fields.find(isShown)]));
-	}
-
-	/** Give lines that begin with a gap the readings before the range, which may show that the gap is their pace. */
-	async #lookBack(lines, query, range) {
-		const [from, until] = [range.from, range.until].map(Date.parse);
-		const unsure = lines.filter((line) => from > 0 && line.points[0]?.ms < from && line.lookBackMs(until));
-		if (!unsure.length) return;
-		const startMs = Math.max(0, from - Math.max(...unsure.map((line) => line.lookBackMs(until))));
-		const before = { from: Math.floor(startMs) * 1000, until: from * 1000 - 1, points: LOOK_BACK_POINTS };
-		const response = await getLocal(inStore("series"), { ...query, ...before });
-		for (const { stream_id = query.stream, points } of response.series ?? [response])
-			unsure.find((line) => line.stream === stream_id)?.prepend(points.map((point) => this.#point(point)));
 	}
 
 	/** Read a counter's increase in the whole periods that cover `range`. Returns the response and the period. */
@@ -205,7 +205,8 @@ export class Series {
 
 	#point({ epoch_us, last_epoch_us, count, increase, reset, time_mean, ...values }) {
 		const point = { start: (count > 1 ? epoch_us : last_epoch_us) / 1000, ms: last_epoch_us / 1000, count };
-		for (const key of ["min", "max", "mean", "last"]) point[key] = this.#scaled(values[key] ?? values.last);
+		// States have no mean, and neither has a direction around north.
+		for (const key of ["min", "max", "mean", "last"]) if (key in values) point[key] = this.#scaled(values[key]);
 		if (time_mean !== undefined) point.time_mean = this.#scaled(time_mean);
 		if (increase === undefined) return point;
 		// The middle of the period is in the right one also if the node's offset differs from the browser's.

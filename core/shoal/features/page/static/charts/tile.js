@@ -2,15 +2,17 @@
 
 import { hasGlobalRole } from "../api.js";
 import { h, patch } from "../dom.js";
-import { eventMs, isIgnored, numberAt, valueAt } from "../fields.js";
-import { qualified, visible } from "../format.js";
+import { eventMs, numberAt, valueAt } from "../fields.js";
+import { count, qualified, visible } from "../format.js";
 import { badge, firingBadge, link, problem, text } from "../widgets.js";
 import { isFiring } from "./alarms.js";
 import { Chart } from "./chart.js";
+import { hasUnknownFlags, isLeftOut, isRetained, readingMs } from "./readings.js";
 import {
 	ageMs,
 	ago,
 	fieldCharts,
+	hasValue,
 	incompleteWarning,
 	isDanger,
 	isIndexing,
@@ -18,6 +20,7 @@ import {
 	latestValue,
 	lateWarning,
 	moreFields,
+	NO_VALUE,
 	reportsDanger,
 	valueText,
 } from "./sensors.js";
@@ -40,9 +43,15 @@ export function wholeWords(title) {
 	return h("bdi", { class: "words", title: visible(title, 200) }, parts.map(unbroken));
 }
 
-/** The warnings of a stream and its fields, such as "low battery". */
-export const warningsOf = ({ fields, incomplete }) =>
-	[...new Set(fields.map(({ warning }) => warning)), incomplete === "damaged" && "damaged"].filter(Boolean);
+/** The warnings of a stream and its fields, such as "low battery". A failed field is named, unless it is the first. */
+export function warningsOf({ fields, incomplete }) {
+	// If the first has failed, so have often all others, and their names would fill the tile.
+	const named = fields[0]?.failed ? [] : fields.filter(({ failed }) => failed);
+	const others = fields.filter((each) => !named.includes(each)).map(({ warning }) => warning);
+	const which = named.length > 1 ? count(named.length, "field") : visible(named[0]?.label ?? "", LONG_WORD);
+	const failure = named.length > 0 && `${which}: ${named[0].warning}`;
+	return [failure, ...new Set(others), incomplete === "damaged" && "damaged"].filter(Boolean);
+}
 
 /** The value that an event has for a field of /v1/latest, or null. */
 function valueIn({ event_type, data }, { type, field, kind }) {
@@ -114,15 +123,15 @@ export class Tile {
 		this.#context.changed();
 	}
 
-	/** Take the values of a live event, unless newer ones are known. */
+	/** Take the values of a live event, unless newer ones are known. The node alone begins and ends a failure. */
 	add(event) {
-		// As in /v1/latest, an event that is dated after its arrival counts with its arrival time.
-		const epoch_us = Math.min(eventMs(event), Date.parse(event.timestamp)) * 1000;
+		const epoch_us = readingMs(event) * 1000;
 		for (const info of this.stream.fields) {
 			const value = valueIn(event, info);
-			if (isIgnored(info, value, eventMs(event))) continue;
+			if (value === null || hasUnknownFlags(event, info.field)) continue;
+			if (info.failed || isLeftOut(info, value, eventMs(event)) || epoch_us <= info.epoch_us - 1000) continue;
 			const silent_at_us = info.silent_after_us && epoch_us + info.silent_after_us;
-			if (value !== null && epoch_us > info.epoch_us - 1000) Object.assign(info, { value, epoch_us, silent_at_us });
+			Object.assign(info, { value, epoch_us, silent_at_us, retained: isRetained(event) });
 		}
 		this.stream.epoch_us = Math.max(this.stream.epoch_us, epoch_us);
 	}
@@ -187,26 +196,28 @@ export class Tile {
 			: link("stream", { id: stream.stream_id }, title);
 		const info = stream.fields[0];
 		if (!info) return h("h3", {}, control);
-		const silent = isSilent(stream);
+		const silent = !info.failed && isSilent(stream);
 		const repeatsTitle = stream.title.toLowerCase().endsWith(first.title.toLowerCase());
 		const warnings = [...warningsOf(stream), this.isCutOff ? "not connected" : silent && "silent"].filter(Boolean);
 		// The other values may be folded away, as they are on a phone.
 		const dangers = stream.fields.filter((each) => each !== info && isDanger(each));
 		// A second line would make the whole row taller, so a warning takes the place of a recent time.
 		const hasRoom = !PHONE.matches && !warnings.length && !isFiring(stream);
+		const isDoubtful = silent || info.failed || info.retained;
 		const about = [
 			PHONE.matches && this.group && text(this.group, 40),
 			!repeatsTitle && text(first.title, 40),
-			(hasRoom || silent || ageMs(info) > OLD_MS) && ago(info),
+			hasValue(info) && (hasRoom || isDoubtful || ageMs(info) > OLD_MS) && ago(info),
 		].filter(Boolean);
-		const unit = first.unit && [" ", h("span", {}, text(first.unit, 20))];
-		const length = valueText(info).length + first.unit.length / 2;
+		const value = hasValue(info) ? valueText(info) : NO_VALUE;
+		const unit = hasValue(info) && first.unit && [" ", h("span", {}, text(first.unit, 20))];
+		const length = value.length + first.unit.length / 2;
 		// A detector that has fallen silent may have been destroyed by what it reported.
-		const tone = isDanger(info) ? "danger" : (silent || this.isCutOff) && "old";
+		const tone = isDanger(info) ? "danger" : (isDoubtful || this.isCutOff) && "old";
 		const style = [tone, length > LONG_VALUE && "long"].filter(Boolean).join(" ");
 		return [
 			h("h3", {}, control),
-			h("strong", { class: style }, text(valueText(info), 40), unit),
+			h("strong", { class: style }, text(value, 40), unit),
 			h(
 				"small",
 				{},

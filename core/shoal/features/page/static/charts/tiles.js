@@ -7,6 +7,7 @@ import { repeat } from "../polling.js";
 import { status } from "../status.js";
 import { link, stack, text, warning } from "../widgets.js";
 import { isFiring } from "./alarms.js";
+import { noteLatest } from "./readings.js";
 import { reportsDanger } from "./sensors.js";
 import { matches } from "./series.js";
 import { arrange, PHONE, Tile, warningsOf, wholeWords } from "./tile.js";
@@ -162,6 +163,7 @@ export function sensorTiles(context, signal) {
 		if (searched && searched !== search && !read.some(isProminent))
 			diagnostics.element.open = hidden.element.open = true;
 		[streams, search] = [read, searched];
+		noteLatest(read);
 		draw();
 		apply(duringRead); // the response may be older than these
 	}

@@ -1,7 +1,7 @@
 // Offers streams by their titles, fields by their labels and states by their words in the form of an alarm.
 
 import { getLocal, inStore } from "../api.js";
-import { valueText } from "../charts/sensors.js";
+import { AGE_UNKNOWN, FAILED, valueText } from "../charts/sensors.js";
 import { h, patch } from "../dom.js";
 import { labelled, select } from "../forms.js";
 import { coalesced } from "../polling.js";
@@ -39,7 +39,14 @@ async function offerStreams(input) {
 	}
 }
 
-const explanation = (info) => hint(text(`${info.label} is now ${valueText(info)} ${info.unit ?? ""}`.trim()), ".");
+function explanation(info) {
+	if (info.failed) return hint(text(info.label), `: ${FAILED}.`);
+	const value = `${valueText(info)} ${info.unit ?? ""}`.trim();
+	return hint(
+		text(info.retained ? `${info.label} was ${value} (${AGE_UNKNOWN})` : `${info.label} is now ${value}`),
+		".",
+	);
+}
 
 /** Return a function that offers a field's states for the input `equals`. Only one that means trouble is preset. */
 function stateChoice(parent) {
