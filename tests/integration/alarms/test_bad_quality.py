@@ -37,13 +37,20 @@ async def send(plant, *messages, at_us=None):
         ("Value.Body", {"Value": {"Type": 10, "Body": 5}, "StatusCode": {"Symbol": "BadTimeout"}}, True),
         ("value.doubleValue", {"value": {"doubleValue": 5}, "quality": "BAD"}, True),
         ("a.b", {"a.b": 5, "status": "0x80310000"}, True),
+        ("v", {"v": 5, "rssi": -80, "quality": "bad"}, True),
+        ("pm25", {"pm25": 5, "quality": "bad"}, True),
+        ("t", {"t": -127}, True),
+        ("Value", {"Value": "5", "QualityCode": "BAD"}, True),
+        ("Value.Value", {"Value": {"Value": 5, "StatusCode": {"Code": NO_LINK}}}, True),
+        ("F.Value", {"F": {"Value": 5, "StatusCode": {"Code": 0x408F0000}}}, True),
+        ("value", {"value": 5, "quality": -2147483126}, True),
+        ("ms", {"ms": 5, "status": "BadRequest"}, False),
+        ("power", {"power": -127}, False),
         ("v", {"v": 5, "q": True}, False),
         ("v", {"v": 5, "q": 0, "quality": 0, "qc": 0, "status": 0}, False),
         ("val", {"val": 5, "qc": 1}, False),
         ("v", {"v": 5, "Quality": "OK (0xC0)", "StatusCode": 0x40000000}, False),
         ("v", {"v": 5, "air_quality": "bad", "linkquality": 0, "link_quality": "Bad"}, False),
-        ("v", {"v": 5, "pm25": 80, "quality": "bad"}, False),
-        ("wifi.level", {"wifi": {"level": 5, "quality": "Bad"}}, False),
         ("v", {"v": 5, "status": "Bad Gateway", "quality": ["Bad"]}, False),
         ("values.0.v", {"values": [{"v": 5, "q": True}, {"v": 5, "q": False}]}, False),
     ],
@@ -69,7 +76,7 @@ async def test_a_bad_value_can_begin_an_incident_and_the_flag_itself_can_be_watc
 async def test_a_bad_state_dries_no_detector(plant, field):
     await plant.set({"kind": "value", "field": "water_leak", "equals": "wet"})
     assert len(await send(plant, {field: True, "q": True}, {field: False, "q": False})) == 1
-    assert "with a bad q" in plant.alarms.get("a").view().warning
+    assert "(a bad q)" in plant.alarms.get("a").view().warning
 
 
 @pytest.mark.parametrize("keeps_time", [False, True])
@@ -104,3 +111,55 @@ async def test_a_gateway_that_sends_only_changes_is_missed_a_minute_after_one_ba
     await send(plant, {"v": 0, "q": False})
     assert "alarm-sensor-lost" not in [each.kind for each in await surveyed(plant, 40)]
     assert [each.kind for each in await surveyed(plant, 30)] == ["alarm-sensor-lost"]
+
+
+@pytest.mark.parametrize(
+    ("field", "message", "remark"),
+    [
+        ("temperature", {"temperature": -127}, ", but the sensor has failed (a code for no value)"),
+        ("v", {"v": 0, "q": False}, ", but the sensor has failed (a bad q)"),
+        ("t", {"t": -127}, ", but the sensor may have failed (perhaps a code for no value)"),
+        ("oxygen", {"oxygen": 1, "quality": "bad"}, ""),
+    ],
+)
+async def test_an_alarm_says_that_its_reading_has_failed(plant, field, message, remark):
+    await plant.set({"kind": "value", "field": field, "below": 3})
+    (told,) = await send(plant, message)
+    assert told.endswith(f"below 3{remark}")
+
+
+@pytest.mark.parametrize(
+    ("field", "good", "failure", "is_lost"),
+    [
+        ("F.Value", lambda n: {"F": {"Value": n}}, {"F": {"StatusCode": {"Code": NO_LINK}}}, True),
+        ("value", lambda n: {"name": "F", "value": n}, {"name": "F", "error": 3002}, True),
+        ("t", lambda n: {"t": n}, {"t": -127}, True),
+        ("celsius", lambda n: {"celsius": n}, {"celsius": 5, "q": False}, True),
+        ("pm25", lambda n: {"pm25": n}, {"pm25": 20, "quality": "bad"}, False),
+    ],
+)
+async def test_a_failure_loses_a_sensor_that_sends_changes_and_a_rating_does_not(plant, field, good, failure, is_lost):
+    await plant.set(HOT | {"field": field})
+    for value, pause_s in enumerate((5, 900, 20, 4_000, 7, 9_000), 2):
+        await send(plant, good(value))
+        assert await surveyed(plant, pause_s) == []
+    await send(plant, failure)
+    await surveyed(plant, 40)
+    assert [each.kind for each in await surveyed(plant, 30)] == ["alarm-sensor-lost"] * is_lost
+
+
+async def test_a_flag_alone_does_not_make_a_sensor_of_another_stream(plant):
+    await plant.set(HOT)
+    await send(plant, {"v": 5})
+    await plant.store.streams.append("gateway", ANY_VERSION, [NewEvent("state", {"status": "BadTimeout"})])
+    await plant.after()
+    view = plant.alarms.get("a").view()
+    assert (view.warning, view.sensors.count) == (None, 1)
+
+
+@pytest.mark.parametrize("condition", [HOT, {"kind": "unchanged"}])
+async def test_smog_that_is_rated_as_bad_ends_a_wait(plant, condition):
+    await plant.set(condition | {"field": "pm25"}, for_s=300)
+    for value in (99, 20, 21, 22, 23, 24, 25, 26):
+        assert await send(plant, {"pm25": value} | ({} if value == 99 else {"quality": "bad"})) == []
+        plant.clock.advance(60_000)

@@ -50,12 +50,14 @@ class Batch:
             {each for each in {*values} if number_in(each) in CODES} if states else CODES.intersection(values)
         )
         failed = []
+        # An outage brings the same case many times in a row, which is judged only once.
+        verdicts: dict[Any, bool] = {}
         for at in flagged.union(compress(count(), map(coded.__contains__, values)) if coded else ()):
-            quantity = (
-                quantity_named(self._streams[at], self._types[at], path) if codes is None else Quantity(codes)
-            )
             flag = flag_of(self._data[at], path) if at in flagged else None
-            if judge(number_in(values[at]) if states else values[at], flag, quantity).has_failed:
+            if (case := (values[at], flag, self._streams[at], self._types[at])) not in verdicts:
+                quantity = quantity_named(*case[2:], path) if codes is None else Quantity(codes)
+                verdicts[case] = judge(number_in(values[at]), flag, quantity).has_failed
+            if verdicts[case]:
                 values[at] = BLANK_STATE if states else math.nan
                 failed.append(at)
         return values, failed

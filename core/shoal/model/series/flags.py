@@ -102,6 +102,8 @@ def places(steps: tuple[str, ...]) -> list[tuple[FieldPath, str]]:
 
 def flag_of(data: Any, path: FieldPath) -> Flag | None:
     """Return the bad flag of a field in an event's data, or the one that was sent in place of the field."""
+    if len(path) == 1 and isinstance(data, dict) and path[0] in data:  # a fast path for the usual case
+        return _flag_beside(path[0], data)
     has_value = value_at(data, path, ABSENT) is not ABSENT
     found = []
     for steps in interpretations(path):
@@ -118,7 +120,7 @@ def flag_of(data: Any, path: FieldPath) -> Flag | None:
 def _flag_beside(key: str, beside: Mapping[Any, Any]) -> Flag | None:
     weight = _Weight.GOOD
     name = ""
-    for each in sorted(_NAMES.intersection(beside)):
+    for each in filter(_NAMES.__contains__, beside):
         if each != key and (own := FLAGS[each](beside[each])) > weight and _is_flag(each, key, beside):
             weight = own
             name = each

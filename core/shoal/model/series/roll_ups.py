@@ -24,7 +24,6 @@ from itertools import compress
 from typing import Any, NamedTuple
 
 from shoal.model.encoding.values import escape_key
-from shoal.model.series.outages import Cells
 from shoal.model.series.roll_ups_codec import (
     MAX_ROW_BYTES,
     ROW_INTERVALS,
@@ -43,6 +42,7 @@ from shoal.model.series.series import (
     interpretations,
 )
 from shoal.model.series.sieve import Sieve
+from shoal.model.series.tracker import Cells
 from shoal.model.time.timestamps import Span
 
 __all__ = [

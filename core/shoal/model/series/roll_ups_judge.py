@@ -12,11 +12,12 @@ from typing import Any
 
 from shoal.model.series.flags import flag_of
 from shoal.model.series.judgement import FieldRules, judge
-from shoal.model.series.outages import Cells, Pause, Tracker
+from shoal.model.series.outages import Pause
 from shoal.model.series.quantities import CODES
 from shoal.model.series.roll_ups import path_of
 from shoal.model.series.roll_ups_codec import Cell, Key, Reader, RollUp
 from shoal.model.series.roll_ups_fields import Reading
+from shoal.model.series.tracker import Cells, Tracker
 
 Rules = Callable[[str], FieldRules]
 """Returns the rules of the column with a given name."""
@@ -61,11 +62,11 @@ class Judge:
         ).has_failed
 
     def outages_us(
-        self, key: Key, cells: Mapping[int, Cell], start_us: int, added: Sequence[tuple[int, int, float]]
+        self, key: Key, cells: Mapping[int, Cell], start_us: int, added: Sequence[tuple[Any, ...]]
     ) -> list[int]:
         """Return the times at which outages end a value within one interval. A series finds those between intervals.
 
-        `added` has the times, positions and values of the interval's new readings and blanks, in their order.
+        `added` has the interval's new readings and blanks in order. Each begins with its time, position and value.
         """
         old = cells.get(start_us)
         if old is not None:
@@ -74,14 +75,14 @@ class Judge:
             return []
         found: list[Pause] = []
         tracker = Tracker(found.append, self.rules(key.name).pace_us)
-        times_us, _, values = zip(*added, strict=True)
+        times_us, _, values, *_ = zip(*added, strict=True)
         pauses_us = [*map(sub, times_us[1:], times_us)]
         # Most sensors keep their pace, and then the earlier intervals are not needed.
         if old is None and len(pauses_us) > 1 and not tracker.matters(max(pauses_us), min(pauses_us)):
             return []
         own = [_summary(cells[each]) for each in sorted(cells) if each <= start_us]
         if earlier := [*self._earlier_cells(key), *own]:
-            tracker.add_cells(Cells(*zip(*earlier, strict=True)))
+            tracker.add_cells(Cells(*zip(*earlier, strict=True)), 0, len(earlier))
         tracker.add_values(times_us, values)
         return [each.gap_from_us for each in found if each.since_us >= start_us and each.gap_from_us]
 

@@ -173,13 +173,10 @@ def _add(
             # Most fields come in only one event type. The column of that type and the column of all types then have the
             # same inputs, so their cell is computed only once.
             field = key._replace(event_type=None)
-            inputs = (cells.get(start_us), samples, interval_blanks)
             if not (key.states or key.opening):
-                values = sorted(
-                    [*(each[:3] for each in samples), *((*each, math.nan) for each in interval_blanks)]
-                )
-                outages_us = judge.outages_us(key, cells, start_us, values)
+                outages_us = judge.outages_us(key, cells, start_us, _with_blanks(samples, interval_blanks))
                 interval_blanks += ((each, _NO_EVENT) for each in outages_us)
+            inputs = (cells.get(start_us), samples, interval_blanks)
             if field not in cell_cache or cell_cache[field][0] != inputs:
                 cell_cache[field] = inputs, _cell(*inputs, states=key.states)
             cell = cell_cache[field][1]
@@ -314,7 +311,7 @@ def _cell(old: Cell | None, samples: Sequence[_Sample], blanks: _Blanks, *, stat
     total = 0.0 if states else sum(values)
     if blanks:
         # Blanks join as NaN only now, so that they affect the run, but not the count, the sum or the extremes.
-        samples = sorted([*samples, *((*each, math.nan, _NO_SHAPE) for each in blanks)])
+        samples = _with_blanks(samples, blanks)
         values = [sample[2] for sample in samples]
     if old is None:
         run = None if states else run_of([sample[0] for sample in samples], values)
@@ -329,6 +326,10 @@ def _cell(old: Cell | None, samples: Sequence[_Sample], blanks: _Blanks, *, stat
     lows.sort(key=itemgetter(0))
     highs.sort(key=itemgetter(0), reverse=True)
     return Cell(events, first_us, last, _needed(lows), _needed(highs), total, run and without_blanks(run))
+
+
+def _with_blanks(samples: Sequence[_Sample], blanks: _Blanks) -> Sequence[_Sample]:
+    return sorted([*samples, *((*each, math.nan, _NO_SHAPE) for each in blanks)]) if blanks else samples
 
 
 def _extended(old: Cell, run: Run, samples: Sequence[_Sample]) -> Run:

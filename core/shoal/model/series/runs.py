@@ -125,6 +125,22 @@ def run_of(times_us: Sequence[int], values: Sequence[float], *, is_counter: bool
     return joined([map(RunMark, times_us, values)])
 
 
+def timed_run_of(times_us: Sequence[int], values: Sequence[float]) -> Run:
+    """Like `run_of`, but keep only what `time_mean` needs."""
+    if math.isnan(sum(values)):
+        kept = [*map(math.isfinite, values)]
+        return _with_blanks(
+            timed_run_of([*compress(times_us, kept)], [*compress(values, kept)]), times_us, values
+        )
+    if len(values) < 2:
+        return (*map(RunMark, times_us, values),)
+    steps_us = [*map(sub, times_us[1:], times_us)]
+    if max(steps_us) > HOLD_US:
+        steps_us = [min(each, HOLD_US) for each in steps_us]
+    last = RunMark(times_us[-1], values[-1], math.nan, sum(map(mul, steps_us, values)), sum(steps_us))
+    return RunMark(times_us[0], values[0]), last
+
+
 def _is_calm(values: list[float]) -> bool:
     """Whether no reading is a reset after any earlier one."""
     return values == sorted(values) or min(values) >= RESET_BELOW * max(values)
@@ -199,13 +215,16 @@ def integral(marks: Run) -> tuple[float, int]:
     """Return the integral of the values from the first mark to the last, and for how long a value held."""
     area = 0.0
     held_us = 0
-    for before, mark in pairwise(marks):
+    before_us, before, *_ = marks[0]
+    for time_us, value, extra, own_area, own_held_us, _ in marks[1:]:
         # A summed-up mark already has its step in `area` and `held_us`.
-        step_us = mark.time_us - before.time_us if mark.extra is None else 0
+        step_us = time_us - before_us if extra is None else 0
         if not 0 <= step_us <= HOLD_US:
             step_us = min(max(step_us, 0), HOLD_US)
-        area += mark.area + before.value * step_us
-        held_us += mark.held_us + step_us
+        area += own_area + before * step_us
+        held_us += own_held_us + step_us
+        before_us = time_us
+        before = value
     return area, held_us
 
 

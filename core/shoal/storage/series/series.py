@@ -48,6 +48,7 @@ BATCH_EVENTS: Final = 8_192
 BATCH_BYTES: Final = 4 * 1024 * 1024
 _DECODED_BYTES: Final = 64 * 1024
 """About this much JSON is decoded at once, because its objects take many times the memory."""
+_decode: Final = msgspec.json.Decoder().decode
 
 
 class _Events(NamedTuple):
@@ -188,7 +189,10 @@ def read_values(connection: apsw.Connection, rows: Rows, wanted: Sequence[Fields
     while start < len(texts):
         part = slice(start, bisect_right(cumulative_bytes, cumulative_bytes[start] + _DECODED_BYTES))
         start = part.stop
-        data = [msgspec.json.decode(text) if text else next(read_singly)[1] for text in texts[part]]
+        if all(texts[part]):  # a fast path for when all data is JSON
+            data = [*map(_decode, texts[part])]
+        else:
+            data = [_decode(text) if text else next(read_singly)[1] for text in texts[part]]
         batch = Batch(data, streams[part], types[part])
         for collector in collectors:
             collector.add(batch)

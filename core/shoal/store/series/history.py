@@ -22,13 +22,14 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from functools import reduce
+from itertools import chain
 from typing import Final, NamedTuple
 
 from shoal.model.series.judgement import FieldRules
 from shoal.model.series.measures import may_begin_asleep
 from shoal.model.series.outages import LOOK_US, Pause, Pauses, allowed_us, is_suspect
 from shoal.model.series.quantities import is_bare, quantity_named
-from shoal.model.series.runs import HOLD_US, SHORT_READINGS, Run
+from shoal.model.series.runs import HOLD_US, SHORT_READINGS
 from shoal.model.series.series import FieldPath, Series, SeriesQuery
 from shoal.model.time.timestamps import ALWAYS, EARLIEST_US, LATEST_US, Span
 
@@ -81,13 +82,13 @@ class History(NamedTuple):
     sampled: bool = False
 
     @classmethod
-    async def of(cls, step: Step, query: SeriesQuery, chain: Sequence[HistoryPart]) -> History:
-        """Build a history from `chain`, which is newest first. Each source ends just before a newer one begins."""
+    async def of(cls, step: Step, query: SeriesQuery, newest_first: Sequence[HistoryPart]) -> History:
+        """Build a history from its sources. Each source ends just before a newer one begins."""
         sources = []
         until_us = ALWAYS.until_us
         sampled = False
         # The oldest source needs no search, because no other source ends where it begins.
-        for source in chain[:-1]:
+        for source in newest_first[:-1]:
             search = source._replace(span=Span(until_us=until_us)).part_of(query.outline())
             beginning = await _read(step, search._replace(since_us=None), only_start=True)
             sampled |= beginning.sampled
@@ -95,7 +96,9 @@ class History(NamedTuple):
             since_us = until_us + 1 if beginning.first_us is None else beginning.first_us
             sources.append(source._replace(span=Span(since_us, until_us)))
             until_us = since_us - 1
-        return cls(step, [chain[-1]._replace(span=Span(until_us=until_us)), *reversed(sources)], sampled)
+        return cls(
+            step, [newest_first[-1]._replace(span=Span(until_us=until_us)), *reversed(sources)], sampled
+        )
 
     async def series(self, query: SeriesQuery) -> Series:
         """Return the points of all sources in common intervals."""
@@ -148,46 +151,55 @@ class History(NamedTuple):
             return NOTHING
         lengths: Sequence[int] = _LOOK_US
         if query.time_mean and not query.increase:
-            # A value that is older than it can hold does not affect a time mean.
-            pace_us = self.sources[-1].rules.pace_us
-            shorter = (each for each in _LOOK_US[:2] if each > _spacing_us(later[0]))
-            lengths = (*shorter, max(HOLD_US, allowed_us(pace_us or 0)))
+            # If the rule about outages needs the readings before the range anyway, those serve both purposes.
+            if later[0].pauses.unjudged:
+                return await self._lead(query, query.since_us)
+            lengths = self._held_lengths(later[0])
         spans = [Span(max(EARLIEST_US, query.since_us - each), query.since_us - 1) for each in lengths]
         return await self._nearest(query._replace(ends=_NO_PAUSE), spans, later if query.increase else ())
 
-    async def pauses(self, query: SeriesQuery, series: Series, earlier: Run, ends: Span) -> Pauses | None:
+    def _held_lengths(self, series: Series) -> list[int]:
+        """Return growing times in which to look for a reading next to `series`, up to that for which a value holds."""
+        spacing_us = _spacing_us(series)
+        longest_us = max(HOLD_US, allowed_us(self.sources[-1].rules.pace_us or 0))
+        return [*(each for each in _LOOK_US[:2] if each > spacing_us), longest_us]
+
+    async def _lead(self, query: SeriesQuery, time_us: int) -> Series:
+        """Return the readings up to the query's range that the rule about outages needs for a pause at `time_us`."""
+        span = Span(max(EARLIEST_US, time_us - LOOK_US), query.span(ALWAYS).since_us - 1)
+        return await self.series(
+            query._replace(points=1, every=None, increase=False, looks_back=True, ends=None, **span._asdict())
+        )
+
+    async def pauses(
+        self, query: SeriesQuery, series: Series, preceding: Series, ends: Span
+    ) -> Pauses | None:
         """Judge the pauses that reach beyond the range of a series. None says that only a sample was to be had.
 
-        `earlier` is the run before the range, and the last pause ends within `ends`. More readings are read only if a
+        `preceding` is the result of `before`, and the last pause ends within `ends`. More readings are read only if a
         pause is suspect.
         """
         pauses = series.pauses
-        pace_us = self.sources[-1].rules.pace_us
         end_us = ends.since_us
-        latest_us = min(ends.until_us, end_us + max(HOLD_US, allowed_us(pace_us or 0)))
-        if end_us < latest_us and pauses.ended(latest_us) != pauses.ended(end_us):
-            spans = [
-                Span(end_us + 1, min(latest_us, end_us + each)) for each in (*_LOOK_US[:2], _LOOK_US[-1])
-            ]
+        spans = [Span(end_us + 1, min(ends.until_us, end_us + each)) for each in self._held_lengths(series)]
+        if end_us < ends.until_us and pauses.ended(spans[-1].until_us) != pauses.ended(end_us):
             following = await self._nearest(query._replace(increase=False, ends=_NO_PAUSE), spans)
             if following.sampled:
                 return None
-            end_us = max(end_us, following.pauses.first_us or latest_us)
-        if not earlier or query.since_us is None:
+            end_us = max(end_us, following.pauses.first_us or spans[-1].until_us)
+        if not (earlier := [*chain(*preceding.runs.values())]):
             return pauses.ended(end_us)
         # A range without readings has only the pause that began before it.
         first = Pause(earlier[-1].time_us, pauses.first_us or end_us, earlier[-1].value)
-        if pace_us is not None:
+        if (pace_us := self.sources[-1].rules.pace_us) is not None:
             return Pauses(pace_us, last=None if math.isnan(first.value) else first).then(pauses).ended(end_us)
-        is_first_suspect = abs(first.value) > 0 and is_suspect(
-            first.until_us - first.since_us, _spacing_us(series)
-        )
-        if not (is_first_suspect or pauses.ended(end_us).unjudged):
-            return pauses.ended(end_us)
-        span = Span(max(EARLIEST_US, first.since_us - LOOK_US), query.since_us - 1)
-        lead = await self.series(
-            query._replace(points=1, every=None, increase=False, looks_back=True, ends=None, **span._asdict())
-        )
+        lead = preceding
+        if not lead.pauses.hours:
+            pause_us = first.until_us - first.since_us
+            is_first_suspect = abs(first.value) > 0 and is_suspect(pause_us, _spacing_us(series))
+            if not (is_first_suspect or pauses.ended(end_us).unjudged):
+                return pauses.ended(end_us)
+            lead = await self._lead(query, first.since_us)
         return None if lead.sampled else lead.pauses._replace(judged=()).then(pauses).ended(end_us)
 
     async def after(self, query: SeriesQuery, end_us: int) -> Series:

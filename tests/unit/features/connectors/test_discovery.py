@@ -146,7 +146,22 @@ def test_a_button_can_name_the_device_of_a_sensor(home, order):
         ("sensor", {"name": "Shedding", "dev": {"name": "Shed"}}, {"value": Field("Shedding")}),
         ("sensor", {"dev_cla": "power", "unit_of_meas": "kWh"}, {"value": Field(None, "kWh", "energy")}),
         ("sensor", {"en": False}, {"value": Field(diagnostic=True)}),
-        ("sensor", {"stat_cla": "total", "dev_cla": "monetary"}, {"value": Field(None, None, "monetary", None, False)}),
+        (
+            "sensor",
+            {"stat_cla": "total", "dev_cla": "monetary"},
+            {"value": Field(quantity="monetary", counter=False, resets=False)},
+        ),
+        (
+            "sensor",
+            {"stat_cla": "total", "dev_cla": "energy"},
+            {"value": Field(quantity="energy", counter=True, resets=False)},
+        ),
+        (
+            "sensor",
+            {"stat_cla": "total", "dev_cla": "energy", "lrst_val_tpl": "{{ value_json.since }}"},
+            {"value": Field(quantity="energy", counter=True)},
+        ),
+        ("sensor", {"stat_cla": "measurement_angle"}, {"value": Field(counter=False, direction=True)}),
         ("sensor", {"val_tpl": "{{ value_json.e / 1000 }}", "unit_of_meas": "kWh"}, {"e": Field(unit="")}),
         ("sensor", {"val_tpl": "{{ value * 99 }}", "dev_cla": "battery"}, {"value": Field(None, "", None, True)}),
         ("binary_sensor", {"dev_cla": "motion"}, {"value": Field(quantity="motion", on="ON", off="OFF")}),
