@@ -96,6 +96,13 @@ SETS: Final = (
         expected_s=120,
     ),
     LongSet(
+        "readings",
+        1,
+        "360 histories of faulty sensors, whose series must be true before and after their roll-up",
+        ("tests/integration/series/test_real_readings.py", "-k", "true_values"),
+        expected_s=120,
+    ),
+    LongSet(
         "installs",
         1,
         "900 power cuts while a copy is installed",

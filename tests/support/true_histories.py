@@ -38,7 +38,9 @@ class Truth:
                 if self.added:
                     yield point | {"increase": sum(self.added.get(each, 0) for each in minutes)}
                 else:
-                    yield point | {"time_mean": fmean(self.held[each] for each in minutes if each in self.held)}
+                    yield point | {
+                        "time_mean": fmean(self.held[each] for each in minutes if each in self.held)
+                    }
 
 
 def _steady(random, name, value, message, failure=None):
@@ -77,27 +79,42 @@ def freezer_in_hundredths(random: Random):
 def house_that_feeds_in(random: Random):
     values = (-9999, -127, 300, 2_000)
     return _steady(
-        random, "power", lambda: random.choice(values), lambda each: {"power": each}, lambda: {"power": 2**32 - 1}
+        random,
+        "power",
+        lambda: random.choice(values),
+        lambda each: {"power": each},
+        lambda: {"power": 2**32 - 1},
     )
 
 
 def kepware(random: Random):
     failures = ({"v": 0, "q": False}, {"v": 37, "q": False}, {"q": False})
     return _steady(
-        random, "v", lambda: random.randint(36, 38), lambda each: {"v": each, "q": True}, lambda: random.choice(failures)
+        random,
+        "v",
+        lambda: random.randint(36, 38),
+        lambda each: {"v": each, "q": True},
+        lambda: random.choice(failures),
     )
 
 
 def opc_publisher(random: Random):
     failures = ({"F": {"StatusCode": NO_LINK}}, {"F": {"Value": -79, "StatusCode": {"Code": 0x408F0000}}})
     return _steady(
-        random, "F.Value", lambda: random.randint(-82, -78), lambda each: {"F": {"Value": each}}, lambda: random.choice(failures)
+        random,
+        "F.Value",
+        lambda: random.randint(-82, -78),
+        lambda each: {"F": {"Value": each}},
+        lambda: random.choice(failures),
     )
 
 
 def smog(random: Random):
     return _steady(
-        random, "pm25", lambda: random.randint(5, 300), lambda each: {"pm25": each, "quality": "bad" if each > 50 else "good"}
+        random,
+        "pm25",
+        lambda: random.randint(5, 300),
+        lambda each: {"pm25": each, "quality": "bad" if each > 50 else "good"},
     )
 
 
@@ -112,7 +129,9 @@ def thermostat(random: Random):
     """Somebody turns its dial through many values, a few times a day."""
     changes, minute = [], 0
     while minute < DAYS * DAY:
-        changes += [(minute := minute + 1, random.randint(32, 48) / 2) for _ in range(random.choice([1, 2, 40]))]
+        changes += [
+            (minute := minute + 1, random.randint(32, 48) / 2) for _ in range(random.choice([1, 2, 40]))
+        ]
         minute += random.choice([25, 200, 600, 1_200])
     return _on_change(changes)
 
@@ -121,7 +140,9 @@ def washing_machine(random: Random):
     """Its plug sends changes every minute for hours, and then one reading of its standby."""
     changes, minute = [], 0
     while minute < DAYS * DAY:
-        changes += [(minute := minute + 1, random.randint(100, 2_000)) for _ in range(random.randint(60, 240))]
+        changes += [
+            (minute := minute + 1, random.randint(100, 2_000)) for _ in range(random.randint(60, 240))
+        ]
         changes.append((minute := minute + 1, random.choice([0, 0.8])))
         minute += random.randint(200, 1_300)
     return _on_change(changes)

@@ -138,7 +138,9 @@ async def test_an_alarm_says_that_its_reading_has_failed(plant, field, message, 
         ("pm25", lambda n: {"pm25": n}, {"pm25": 20, "quality": "bad"}, False),
     ],
 )
-async def test_a_failure_loses_a_sensor_that_sends_changes_and_a_rating_does_not(plant, field, good, failure, is_lost):
+async def test_a_failure_loses_a_sensor_that_sends_changes_and_a_rating_does_not(
+    plant, field, good, failure, is_lost
+):
     await plant.set(HOT | {"field": field})
     for value, pause_s in enumerate((5, 900, 20, 4_000, 7, 9_000), 2):
         await send(plant, good(value))

@@ -72,7 +72,9 @@ async def test_an_invalid_value_begins_an_incident_but_ends_none(node):
     await node.set(COLD, name="b")
     await node.after(1)
     await node.add("probe", -127)
-    assert await node.after(1) == ["firing: Temperature in Freezer is -127 °C, below 3 °C, but the sensor has failed (outside its valid range)"]
+    assert await node.after(1) == [
+        "firing: Temperature in Freezer is -127 °C, below 3 °C, but the sensor has failed (outside its valid range)"
+    ]
     assert "probe" in await lost(node, 60)
 
 

@@ -145,7 +145,9 @@ async def test_a_hidden_probe_that_keeps_sending_its_failure_is_not_retired(node
     for _ in range(20):
         await node.add("oven", -127)
         found += await told(node, 60)
-    assert found == ["firing: celsius in oven is -127, below 3, but the sensor has failed (a code for no value)"]
+    assert found == [
+        "firing: celsius in oven is -127, below 3, but the sensor has failed (a code for no value)"
+    ]
 
 
 @pytest.mark.parametrize(("condition", "for_s"), [(HOT, 0), (QUIET | {"stream": "*ove*"}, 300)])

@@ -10,7 +10,8 @@ import pytest
 from shoal.model.descriptions.types import FieldDescription, StreamDescription
 from shoal.model.series import roll_ups_judge
 from shoal.types import ANY_VERSION, NewEvent
-from tests.integration.series.test_imperfect_sensors import DAY, at, board
+from tests.integration.series.test_imperfect_sensors import DAY, at, board, running
+from tests.support.fixtures.levels import held_at
 from tests.support.fixtures.nodes import commit
 from tests.support.roll_up_rows import HOUR_MS
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
@@ -22,7 +23,9 @@ ENTITY = "sensor.net,domain=sensor,entity_id=net"
 
 
 async def send(board, messages, stream="s", **options):
-    events = [NewEvent("message", data, occurred_at=at(minute), **options) for minute, data in messages.items()]
+    events = [
+        NewEvent("message", data, occurred_at=at(minute), **options) for minute, data in messages.items()
+    ]
     for start in range(0, len(events), 1_000):
         await board.store.streams.append(stream, ANY_VERSION, events[start : start + 1_000])
     await commit(board.node)
@@ -41,7 +44,9 @@ async def column(board, name, field, query="every=1d", stream="s"):
 
 
 async def tile(board, field, stream="s"):
-    (found,) = (await board.call("GET", f"/v1/latest?with_values=true&stream={quote(stream)}")).json["streams"]
+    (found,) = (await board.call("GET", f"/v1/latest?with_values=true&stream={quote(stream)}")).json[
+        "streams"
+    ]
     return next(each for each in found["fields"] if each["field"] == field)
 
 
@@ -70,7 +75,11 @@ async def test_a_series_has_the_true_values_before_and_after_its_roll_up(board, 
             query = f"every={length}m&from={at(since)}&until={at(until) - 1}&{measure}=true"
             points = (await series(board, truth.field, query))["points"]
             for point, true in zip(points, truth.points(length, since, until), strict=True):
-                assert {name: point[name] for name in true} == pytest.approx(true, rel=1e-3), (kept, query, point)
+                assert {name: point[name] for name in true} == pytest.approx(true, rel=1e-3), (
+                    kept,
+                    query,
+                    point,
+                )
 
 
 @pytest.mark.slow
@@ -81,7 +90,9 @@ async def test_an_outage_within_an_hour_counts_also_if_retention_takes_a_few_eve
     await board.store.retention.set("*", max_count=10**9, roll_up_ms=HOUR_MS)
     for kept in (len(minutes), *range(36, 0, -step)):
         await board.store.streams.scavenge("s", keep_versions=kept, require_snapshot=False)
-        assert (await column(board, "time_mean", "power", "every=1h"))[-2] == pytest.approx(5_000 / 31, rel=1e-3)
+        assert (await column(board, "time_mean", "power", "every=1h"))[-2] == pytest.approx(
+            5_000 / 31, rel=1e-3
+        )
 
 
 @pytest.mark.slow
@@ -116,9 +127,21 @@ async def test_a_declared_pace_of_days_holds_a_value_that_long(board):
     await send(board, {0: {"level": 10}, 2 * DAY + 720: {"level": 30}})
     query = f"every=1d&from={at(2 * DAY)}&until={at(3 * DAY) - 1}"
     assert await column(board, "time_mean", "level", query) == [30]
-    assert await column(board, "time_mean", "level", query + '&preview={"reports_every":"3d"}') == [pytest.approx(20)]
+    assert await column(board, "time_mean", "level", query + '&preview={"reports_every":"3d"}') == [
+        pytest.approx(20)
+    ]
     for text in ("often", "0", "5", "2y"):
         assert "reports_every" in (await override(board, "level", reports_every=text)).json["detail"]
+
+
+async def test_a_pace_can_be_declared_only_once_the_upgrade_is_confirmed(tmp_path):
+    with held_at(9):
+        async with running(tmp_path) as board:
+            await send(board, {0: {"level": 10}})
+            assert (
+                "shoal cluster confirm" in (await override(board, "level", reports_every="5m")).json["detail"]
+            )
+            assert (await override(board, "level", valid=[0, 50])).status == 200
 
 
 @pytest.mark.parametrize("failures", [1, 40])
@@ -130,7 +153,9 @@ async def test_a_declared_pace_of_days_holds_a_value_that_long(board):
         ("F.Value", {"F": {"Value": 20}}, {"F": {"StatusCode": NO_LINK}}),
     ],
 )
-async def test_a_tile_says_that_its_sensor_has_failed_until_it_works_again(board, field, good, failure, failures):
+async def test_a_tile_says_that_its_sensor_has_failed_until_it_works_again(
+    board, field, good, failure, failures
+):
     await send(board, dict.fromkeys(range(5), good) | dict.fromkeys(range(5, 5 + failures), failure))
     await send(board, {each: {"other": 1} for each in range(50, 70)})
     failed = await tile(board, field)
@@ -149,7 +174,9 @@ async def test_a_sensor_that_has_never_worked_has_a_tile_without_a_value(board):
 
 
 async def test_a_failed_state_is_left_out_and_counted(board):
-    await send(board, {0: {"v": "ON", "q": True}} | {each: {"v": "OFF", "q": False} for each in range(1, 100)})
+    await send(
+        board, {0: {"v": "ON", "q": True}} | {each: {"v": "OFF", "q": False} for each in range(1, 100)}
+    )
     found = await series(board, "v", "every=1d&states=true")
     assert ([each["last"] for each in found["points"]], found["ignored"]) == (["ON"], 99)
     assert (await tile(board, "v"))["value"] == "ON"
@@ -168,7 +195,10 @@ async def test_the_valid_range_of_a_cryostat_replaces_the_codes(board):
     assert await column(board, "count", "temperature") == [2]
     await override(board, "temperature", valid=[-200, 0])
     for _ in ("events", "roll-ups"):
-        assert (await column(board, "count", "temperature"), (await tile(board, "temperature"))["value"]) == ([3], -127)
+        assert (await column(board, "count", "temperature"), (await tile(board, "temperature"))["value"]) == (
+            [3],
+            -127,
+        )
         await board.roll_up()
 
 
@@ -177,7 +207,9 @@ async def test_the_valid_range_of_a_cryostat_replaces_the_codes(board):
 async def test_a_declared_temperature_has_its_codes_whatever_it_is_called(board, source):
     stream = ENTITY if source == "event" else "s"
     about = {"device_class_str": "temperature"} if source == "event" else {}
-    await send(board, {0: {"value": 20} | about, 1: {"value": -127} | about, DAY: {"value": -127} | about}, stream)
+    await send(
+        board, {0: {"value": 20} | about, 1: {"value": -127} | about, DAY: {"value": -127} | about}, stream
+    )
     if source == "description":
         said = StreamDescription("s", fields={"value": FieldDescription(quantity="temperature")})
         await board.store.descriptions.replace("zigbee", {"devices": [said]})
@@ -191,7 +223,10 @@ async def test_a_declared_temperature_has_its_codes_whatever_it_is_called(board,
 
 
 async def test_an_old_roll_up_is_left_out_only_if_it_has_nothing_but_a_code(board, monkeypatch):
-    await send(board, {minute: {"temperature": each} for minute, each in {0: 20, 60: 21, 70: -127, 120: -127}.items()})
+    await send(
+        board,
+        {minute: {"temperature": each} for minute, each in {0: 20, 60: 21, 70: -127, 120: -127}.items()},
+    )
     monkeypatch.setattr(roll_ups_judge, "CODES", frozenset())
     await board.roll_up()
     found = await series(board, "temperature", "every=1h")
@@ -224,9 +259,13 @@ async def test_only_a_total_without_a_time_of_reset_may_run_backwards(board, abo
 @pytest.mark.parametrize("turn", [360, 6.28])
 async def test_a_direction_has_no_mean_across_north_and_a_valve_has(board, turn):
     degrees = {0: 170, 30: 190, 60: 350, 90: 10, 120: 340, 150: 350, 210: 20}
-    await send(board, {minute: {"wind_dir": each / 360 * turn, "angle": each} for minute, each in degrees.items()})
+    await send(
+        board, {minute: {"wind_dir": each / 360 * turn, "angle": each} for minute, each in degrees.items()}
+    )
     for _ in ("events", "roll-ups"):
-        means = [each and round(each / turn * 360) for each in await column(board, "mean", "wind_dir", "every=1h")]
+        means = [
+            each and round(each / turn * 360) for each in await column(board, "mean", "wind_dir", "every=1h")
+        ]
         assert means == [180, None, 345, 20]
         # The last hour begins with 350, which is held from the hour before.
         assert (await column(board, "time_mean", "wind_dir", "every=1h"))[1::2] == [None, None]

@@ -27,7 +27,7 @@ SHORTEST_US: Final = 60 * 10**6
 """No shorter pause counts as silence, however often the sensor reports."""
 STEADY_US: Final = 2 * HOUR_US
 STEADY_PAUSES: Final = 8
-STEADY_WITHIN: Final = 0.25
+_STEADY_WITHIN: Final = 0.25
 """A sensor is *steady* if it has kept its pace within this share, for that time and that many pauses."""
 _BUSY_US: Final = 6 * HOUR_US
 _BUSY_PAUSES: Final = 24
@@ -93,7 +93,7 @@ def _outage_pace_us(pause: Pause, hours: Sequence[Hour]) -> int | None:
         pace_us = span_us // pauses
         is_long = pause_us > max(HOUR_US, MISSED_READINGS * pace_us)
         has_missed_many = pause_us > max(SHORTEST_US, MISSED_PACKETS * pace_us)
-        if may_be_steady and all(abs(each - pace_us) <= STEADY_WITHIN * pace_us for each in crossings_us):
+        if may_be_steady and all(abs(each - pace_us) <= _STEADY_WITHIN * pace_us for each in crossings_us):
             return max(1, pace_us) if is_long or has_missed_many else 0
         may_be_steady = False
         if pause_us <= HOUR_US or (span_us >= _BUSY_US and pauses >= _BUSY_PAUSES):

@@ -22,7 +22,6 @@ from shoal.model.series.outages import (
     SHORTEST_US,
     STEADY_PAUSES,
     STEADY_US,
-    STEADY_WITHIN,
     Hour,
     Pause,
     Pauses,
@@ -173,9 +172,7 @@ class Tracker:
             if self._last is None or not self.matters(ends.until_us - self._last[0], self._spacing_us):
                 return pauses
             # Even before an outage, the last value holds for the sensor's pace.
-            if ends.since_us - self._last[0] <= min(
-                HOLD_US, self._pace_us or self._spacing_us * (1 + STEADY_WITHIN)
-            ):
+            if ends.since_us - self._last[0] <= min(HOLD_US, self._pace_us or self._spacing_us):
                 return pauses
         last = self._last and Pause(self._last[0], self._last[0], self._last[1])
         return pauses._replace(last=last, hours=(*self._all_hours(),))

@@ -194,7 +194,7 @@ class History(NamedTuple):
         if (pace_us := self.sources[-1].rules.pace_us) is not None:
             return Pauses(pace_us, last=None if math.isnan(first.value) else first).then(pauses).ended(end_us)
         lead = preceding
-        if not lead.pauses.hours:
+        if not (lead.pauses.hours and lead.span and lead.span.has(first.since_us - LOOK_US // 2)):
             pause_us = first.until_us - first.since_us
             is_first_suspect = abs(first.value) > 0 and is_suspect(pause_us, _spacing_us(series))
             if not (is_first_suspect or pauses.ended(end_us).unjudged):

@@ -25,14 +25,26 @@ def state(field, data, stream="s", event_type="message"):
     ("expected", "field", "value"),
     [
         *(("failed", "temperature", each) for each in (-127, "-127.00", -9999, -3276.8, -327.68, OVERFLOW)),
-        *(("failed", each, -127) for each in ("tC", "tempf", "outTemp", "temp_water", "temp2", "Temperatur", "ds18b20_1")),
+        *(
+            ("failed", each, -127)
+            for each in ("tC", "tempf", "outTemp", "temp_water", "temp2", "Temperatur", "ds18b20_1")
+        ),
         *(("failed", each, -9999) for each in ("humidity", "co2", "pm25", "wind_speed", "wind_dir_deg")),
         *(("failed", each, OVERFLOW) for each in ("power", "apower", "energy_kwh", "voltage", "lux")),
-        *(("usable", "temperature", each) for each in (-126.9, -150, -196, -999, -1800, -8000, 85, 32767, 65535)),
-        *(("usable", each, -127) for each in ("rssi", "power", "current", "temp_offset", "temperature_delta")),
+        *(
+            ("usable", "temperature", each)
+            for each in (-126.9, -150, -196, -999, -1800, -8000, 85, 32767, 65535)
+        ),
+        *(
+            ("usable", each, -127)
+            for each in ("rssi", "power", "current", "temp_offset", "temperature_delta")
+        ),
         *(("usable", each, -9999) for each in ("power", "wind_power", "amount_cents")),
         ("usable", "bytes", OVERFLOW),
-        *(("doubtful", each, -127) for each in ("t", "value", "amount_cents", "attempts", "template", "tempo")),
+        *(
+            ("doubtful", each, -127)
+            for each in ("t", "value", "amount_cents", "attempts", "template", "tempo")
+        ),
     ],
 )
 def test_a_code_fails_only_in_a_quantity_that_has_it(expected, field, value):
@@ -67,9 +79,18 @@ def test_every_quantity_of_the_page_is_well_known_here():
 @pytest.mark.parametrize(
     ("is_direction", "field"),
     [
-        *((True, each) for each in ("wind_dir_deg", "winddir", "windDirection", "wind.deg", "wind_bearing", "heading")),
-        *((True, each) for each in ("courseOverGroundTrue", "angleApparent", "winddir_avg10m", "sun.azimuth")),
-        *((False, each) for each in ("angle", "valve_angle", "bearing_temp", "bearing_1", "wind_avg_m_s", "dir")),
+        *(
+            (True, each)
+            for each in ("wind_dir_deg", "winddir", "windDirection", "wind.deg", "wind_bearing", "heading")
+        ),
+        *(
+            (True, each)
+            for each in ("courseOverGroundTrue", "angleApparent", "winddir_avg10m", "sun.azimuth")
+        ),
+        *(
+            (False, each)
+            for each in ("angle", "valve_angle", "bearing_temp", "bearing_1", "wind_avg_m_s", "dir")
+        ),
     ],
 )
 def test_a_direction_is_known_by_its_name(is_direction, field):
@@ -116,7 +137,9 @@ def test_a_flag_fails_a_reading_only_if_it_is_certainly_about_that(expected, fie
 
 
 KEYS = st.sampled_from([*FLAGS, "v", "val", "value", "Value", "name", "id", "Code", "temp", "a", "a.temp"])
-LEAVES = st.sampled_from([None, False, True, 0, 0.0, 5, -127, "-127", NO_LINK, "bad", "Bad", "BadTimeout", "x"])
+LEAVES = st.sampled_from(
+    [None, False, True, 0, 0.0, 5, -127, "-127", NO_LINK, "bad", "Bad", "BadTimeout", "x"]
+)
 DATA = st.recursive(LEAVES, lambda each: st.dictionaries(KEYS, each, max_size=4) | st.lists(each, max_size=2))
 
 
