@@ -19,6 +19,7 @@ from shoal.model.machine.removed_positions import NOTHING_REMOVED
 from shoal.model.series.series import Fields, SeriesQuery
 from shoal.model.time.timestamps import ALWAYS
 from shoal.sensors.latest import query as latest_query
+from shoal.sensors.latest.fields import Wanted
 from shoal.sensors.latest.reading import latest_values
 from shoal.storage.engine.damage import Damage
 from shoal.storage.engine.damaged_reads import read_checked
@@ -107,7 +108,8 @@ ARGUMENTS = {
     "position": EVENTS, "positions": [EVENTS], "bounds": BOUNDS, "span": ALWAYS, "view": VIEW, "query": LITRES,
     "selection": EventFilter(), "selector": SELECTOR, "relation": Relation("correlation_id", "c"),
     "search": StreamSearch(), "name": "s", "after": 0, "count": 10, "max_bytes": 10**7, "before_version": 0,
-    "prefix": "", "patterns": (), "without": [], "hidden": {}, "pending": {}, "indexes": {}, "needed": {},
+    "prefix": "", "patterns": (), "without": [], "hidden": {}, "pending": {}, "indexes": {},
+    "wanted_of": {"tank": Wanted("tank")},
     "policy": RetentionPolicy("all", "*", max_count=1), "pattern": "*", "before_us": START_US + 100,
     "stream_pattern": "*", "removed": NOTHING_REMOVED, "definition": Definition("stream", b'"tank"', "beginning"),
     "ignored": [], "numbers": [1], "most": 10, "near": NearLimit(1, "tank", 0, EVENTS - 1, True, True),

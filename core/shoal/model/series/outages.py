@@ -32,7 +32,7 @@ _STEADY_WITHIN: Final = 0.25
 _BUSY_US: Final = 6 * HOUR_US
 _BUSY_PAUSES: Final = 24
 _BUSY_WITHIN: Final = 6
-"""A sensor without a steady pace is *busy* if, for that time and that many pauses, none was this many times the mean."""
+"""Any other sensor is *busy* if, for that time and that many pauses, no pause was this many times the mean."""
 
 
 class Hour(NamedTuple):

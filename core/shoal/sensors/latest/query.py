@@ -141,11 +141,11 @@ def latest(
     view: ScanView,
     names: Sequence[str],
     indexes: Mapping[str, Indexed],
-    wanted: Mapping[str, Wanted],
+    wanted_of: Mapping[str, Wanted],
 ) -> list[LatestStream]:
     """Return the latest values of each named stream that has readable events.
 
-    `indexes` has the field indexes that are cached for `view`, and the others are built here. `wanted` says how
+    `indexes` has the field indexes that are cached for `view`, and the others are built here. `wanted_of` says how
     to read each stream. Altered events are left out.
     """
     if missing := dict.fromkeys(name for name in names if name not in indexes):
@@ -219,7 +219,7 @@ def latest(
         # pause shows only in events that cover over a day (`HOLD_US`). For a shorter time, 0 stands for "unknown".
         mean_us = (last_us - first_us) / max(1, version - index.first) if last_us - first_us > HOLD_US else 0
         recent = (_decoded(each, payloads[each.position]) for each in to_decode[name])
-        how = wanted[name]._replace(retained=retained)
+        how = wanted_of[name]._replace(retained=retained)
         fields = latest_fields(recent, index, how, mean_us, histories.get(name, ()))
         heard_us.extend(each.epoch_us for each in fields)
         if name in rolled_up:

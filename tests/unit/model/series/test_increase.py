@@ -27,7 +27,8 @@ def marks(values, minutes=1):
         pytest.param([4, 0, 0, 5], [0, 0, 0, 5], id="daily counter"),
         pytest.param([-10, -10, -7], [0, 0, 3], id="below zero"),
         pytest.param([1000, 0, 0, 0, 1001], [0, 0, 0, 0, 1], id="three zeros"),
-        pytest.param([999, 0, 0, 0, 0, 1001], [0, 0, 0, 0, 0, 1001], id="four zeros"),
+        pytest.param([999, 0, 0, 0, 0, 1001], [0, 0, 0, 0, 0, 2], id="a sleep"),
+        pytest.param([9, 0, 0, 0, 0, 9], [0, 0, 0, 0, 0, 9], id="four zeros of a tiny counter"),
         pytest.param([1000, 2**32, 3000, 1001], [0, 0, 0, 1], id="overflow and misread digit"),
         pytest.param([1000, 950, 1001], [0, 0, 1], id="less than a reset"),
         pytest.param([215.6, 215.7, 215.6], [0, 0, 0], id="flickering digit"),
@@ -41,7 +42,7 @@ def test_what_each_reading_adds(values, expected):
 
 @pytest.mark.parametrize(
     ("values", "total"),
-    [([1000, 0, 1001], 1), ([50, 0, 0, 50], 50), ([5, 10, 5, 10], 15), ([1000, 2**32, 1001], 1)],
+    [([1000, 0, 1001], 1), ([5, 0, 0, 5], 5), ([5, 10, 5, 10], 15), ([1000, 2**32, 1001], 1)],
 )
 def test_readings_that_are_hours_apart(values, total):
     assert sum(added(marks(values, minutes=720))) == total
@@ -62,13 +63,14 @@ def test_a_long_run_is_small_and_adds_the_same(values):
         (1000, [1000], 0),
         (1000, [1010], 10),
         (1000.3, [1010.303], 10.003),
-        (999, [999], 999),
+        (10, [10.1], 0.1),
+        (9.99, [9.99], 9.99),
         (1000, [1010.001], 1010.001),
         (8000, [7999.9], 7999.9),
         (8000, [4000, 8000], 8000),
     ],
 )
-def test_only_a_large_counter_that_returns_in_one_step_has_slept(before, zeros, after, total):
+def test_only_a_counter_from_ten_on_that_returns_in_one_step_has_slept(before, zeros, after, total):
     whole = marks([before] * 30 + [0] * zeros + after + after[-1:] * 30, minutes=20)
     for size in (1, 7, 32, 150, len(whole)):
         parts = [[*zip(*whole[at : at + size], strict=True)] for at in range(0, len(whole), size)]
