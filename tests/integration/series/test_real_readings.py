@@ -106,6 +106,17 @@ async def test_a_gap_begins_where_the_mean_ends_whatever_the_range_is(board):
 
 
 @pytest.mark.slow
+async def test_a_radio_that_loses_readings_has_outages_too(board):
+    random = Random(0)
+    heard = [each for each in range(478) if random.random() < 0.7 and each % 60 not in {0, 59}]
+    await send(board, {each: {"power": 100} for each in (*heard, 960)} | {479: {"power": 2_000}})
+    for _ in ("events", "roll-ups"):
+        found = await series(board, "power", f"every=1h&time_mean=true&until={at(961)}")
+        assert found["gaps_from_us"] == [pytest.approx(at(480.5), abs=30 * 10**6)]
+        await board.roll_up()
+
+
+@pytest.mark.slow
 async def test_a_declared_pace_wins_over_every_guess(board):
     meter = {each: {"power": 2_000 if each == 479 else 100} for each in (*range(480), *range(960, DAY))}
     await send(board, meter)

@@ -25,7 +25,7 @@ MISSED_PACKETS: Final = 12.5
 """A radio that loses 30 % of its packets loses twelve in a row about once in two million readings."""
 SHORTEST_US: Final = 60 * 10**6
 """No shorter pause counts as silence, however often the sensor reports."""
-STEADY_US: Final = 2 * HOUR_US
+STEADY_US: Final = 110 * 60 * 10**6  # the readings of two hours span a little less than that time
 STEADY_PAUSES: Final = 8
 _STEADY_WITHIN: Final = 0.25
 """A sensor is *steady* if it has kept its pace within this share, for that time and that many pauses."""
@@ -76,6 +76,7 @@ def _outage_pace_us(pause: Pause, hours: Sequence[Hour]) -> int | None:
     peak = 0.0
     # These are the pauses from one hour to the next, which are the only ones that roll-ups show.
     crossings_us: list[int] = []
+    spacings_us: list[float] = []
     may_be_steady = True
     newer = None
     for hour in reversed(hours):
@@ -83,6 +84,8 @@ def _outage_pace_us(pause: Pause, hours: Sequence[Hour]) -> int | None:
             crossings_us.append(newer.first_us - hour.last_us)
         newer = hour
         pauses += hour.readings
+        if hour.readings > 1:
+            spacings_us.append((hour.last_us - hour.first_us) / (hour.readings - 1))
         peak = max(peak, hour.peak)
         # A load that has fallen to about 0 rests, and so does a sensor that has paused for nearly as long before.
         if abs(pause.value) <= NEAR_ZERO * peak or pause_us <= MISSED_READINGS * max(crossings_us, default=0):
@@ -93,7 +96,9 @@ def _outage_pace_us(pause: Pause, hours: Sequence[Hour]) -> int | None:
         pace_us = span_us // pauses
         is_long = pause_us > max(HOUR_US, MISSED_READINGS * pace_us)
         has_missed_many = pause_us > max(SHORTEST_US, MISSED_PACKETS * pace_us)
-        if may_be_steady and all(abs(each - pace_us) <= _STEADY_WITHIN * pace_us for each in crossings_us):
+        # Changes may come at an even pace by chance, so a pause of a few paces needs more proof.
+        shown_us = crossings_us if has_missed_many else crossings_us + spacings_us
+        if may_be_steady and all(abs(each - pace_us) <= _STEADY_WITHIN * pace_us for each in shown_us):
             return max(1, pace_us) if is_long or has_missed_many else 0
         may_be_steady = False
         if pause_us <= HOUR_US or (span_us >= _BUSY_US and pauses >= _BUSY_PAUSES):
