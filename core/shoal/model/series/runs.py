@@ -91,12 +91,12 @@ class RunMark(NamedTuple):
 Run = tuple[RunMark, ...]
 
 
-def run_of(times_us: Sequence[int], values: Sequence[float], *, is_counter: bool = True) -> Run:
-    """Reduce readings and blanks in time order. Unless `is_counter`, an `extra` that is slow to find is NaN."""
+def run_of(times_us: Sequence[int], values: Sequence[float]) -> Run:
+    """Reduce readings and blanks in time order."""
     # Any blank makes the sum NaN.
     if math.isnan(sum(values)):
         kept = [*map(math.isfinite, values)]
-        run = run_of([*compress(times_us, kept)], [*compress(values, kept)], is_counter=is_counter)
+        run = run_of([*compress(times_us, kept)], [*compress(values, kept)])
         return _with_blanks(run, times_us, values)
     # The last line of this function gives the run of any readings, but slowly. Most fields are *calm*: they have no
     # reset, so their middle has no extra, and can be summed up without a search for false readings.
@@ -105,28 +105,26 @@ def run_of(times_us: Sequence[int], values: Sequence[float], *, is_counter: bool
     # has the readings whose steps would be summed up, with `SHORT_READINGS` more on each side.
     edge = EDGE_READINGS + SHORT_READINGS
     inner = [*values[edge - 1 - SHORT_READINGS : 1 + SHORT_READINGS - edge]]
-    is_calm = not inner or _is_calm(inner)
-    if is_calm and inner and inner[0] <= 0 and inner[-1] >= SLEEPS_FROM:
+    has_calm_middle = bool(inner) and is_calm(inner)
+    if has_calm_middle and inner[0] <= 0 and inner[-1] >= SLEEPS_FROM:
         # The step out of the zeros may end a sleep, so split the readings there instead of summing it up. Calm values
         # that rise from zero are sorted, and `inner` begins at the index `EDGE_READINGS - 1` of `values`.
         wake_at = EDGE_READINGS - 1 + bisect_right(inner, 0)
         return joined(run_of(times_us[part], values[part]) for part in (slice(wake_at), slice(wake_at, None)))
-    if len(values) > 2 * edge and (is_calm or not is_counter):
+    if len(values) > 2 * edge and has_calm_middle:
         # `middle` sums up the steps from the reading at `edge - 1` to that at `-edge`. Each adds its duration times the
         # value at its start. The open slices rely on `map`, which stops with its shortest argument.
         steps_us = [*map(sub, times_us[edge : 1 - edge], times_us[edge - 1 :])]
         if max(steps_us) <= HOLD_US:
             area = sum(map(mul, steps_us, values[edge - 1 :]))
-            middle = RunMark(
-                times_us[-edge], values[-edge], 0.0 if is_calm else math.nan, area, sum(steps_us)
-            )
+            middle = RunMark(times_us[-edge], values[-edge], 0.0, area, sum(steps_us))
             tail = map(RunMark, times_us[1 - edge :], values[1 - edge :])
             return joined([map(RunMark, times_us[:edge], values), [middle], tail])
     return joined([map(RunMark, times_us, values)])
 
 
 def timed_run_of(times_us: Sequence[int], values: Sequence[float]) -> Run:
-    """Like `run_of`, but keep only what `time_mean` needs."""
+    """Like `run_of`, but keep only what `time_mean` needs. The `extra` is NaN."""
     if math.isnan(sum(values)):
         kept = [*map(math.isfinite, values)]
         return _with_blanks(
@@ -141,7 +139,7 @@ def timed_run_of(times_us: Sequence[int], values: Sequence[float]) -> Run:
     return RunMark(times_us[0], values[0]), last
 
 
-def _is_calm(values: list[float]) -> bool:
+def is_calm(values: list[float]) -> bool:
     """Whether no reading is a reset after any earlier one."""
     return values == sorted(values) or min(values) >= RESET_BELOW * max(values)
 
@@ -173,13 +171,12 @@ def _with_blanks(run: Run, times_us: Sequence[int], values: Sequence[float]) -> 
     readings = [*compress(range(len(values)), map(math.isfinite, values))]
     area = run[-1].area
     held_us = run[-1].held_us
-    for before, after in pairwise(readings):
-        # The run has counted the value at `before` as holding until `after`. Subtract the time from the first blank in
-        # between.
-        if after > before + 1:
-            blank_us = max(0, min(times_us[after], times_us[before] + HOLD_US) - times_us[before + 1])
-            area = area - values[before] * blank_us
-            held_us = held_us - blank_us
+    # The run has counted each value as holding until the next reading. Subtract the time from the first blank between.
+    for at in [at for at, step in enumerate(map(sub, readings[1:], readings)) if step > 1]:
+        before, after = readings[at : at + 2]
+        blank_us = max(0, min(times_us[after], times_us[before] + HOLD_US) - times_us[before + 1])
+        area = area - values[before] * blank_us
+        held_us = held_us - blank_us
     head = [RunMark(times_us[0], math.nan)] if times_us[0] < run[0].time_us else []
     tail = [RunMark(times_us[readings[-1] + 1], math.nan)] if math.isnan(values[-1]) else []
     return (*head, *run[:-1], run[-1]._replace(area=area, held_us=held_us), *tail)
@@ -205,7 +202,7 @@ def summed_up(marks: Run) -> RunMark:
     extra = sum(filter(None, extras[1:]), 0.0)
     # Single steps add an extra only at a reset. Without one, or if NaN says that no extra is wanted, skip the slow
     # search for false readings.
-    if not (math.isnan(extra) or _is_calm([*values])):
+    if not (math.isnan(extra) or is_calm([*values])):
         true_marks = [marks[index] for index in true_readings(marks)]
         extra = sum(map(RunMark.extra_after, true_marks[1:], true_marks), 0.0)
     return RunMark(marks[-1].time_us, marks[-1].value, extra, *integral(marks))

@@ -7,7 +7,7 @@ when the rule needs them, so a sensor that keeps its pace costs little.
 from __future__ import annotations
 
 import math
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
@@ -43,6 +43,13 @@ class Cells(NamedTuple):
     minima: Sequence[float]
     maxima: Sequence[float]
     lasts: Sequence[float]
+
+    def spacing_us(self, at: int, before_us: int) -> float:
+        """Return the recent mean time between readings at the index `at`, whose previous reading was at `before_us`."""
+        earlier = bisect_right(self.firsts_us, self.lasts_us[at] - STEADY_US, 0, at) - 1
+        if earlier < 0:
+            return (self.lasts_us[at] - before_us) / self.counts[at]
+        return (self.lasts_us[at] - self.firsts_us[earlier]) / sum(self.counts[earlier : at + 1])
 
     def hours(self, start: int, stop: int) -> Iterator[Hour]:
         """Yield the intervals from the index `start` to just before `stop`."""
@@ -145,7 +152,7 @@ class Tracker:
         for at in range(start, stop - 1):
             pause_us = firsts_us[at + 1] - lasts_us[at]
             is_longer = self._pace_us is not None or pause_us > MISSED_READINGS * crossing_us
-            if is_longer and self.matters(pause_us, (lasts_us[at] - before_us) / counts[at]):
+            if is_longer and self.matters(pause_us, cells.spacing_us(at, before_us)):
                 self._wait(lasts_us[at], partial(cells.hours, start, at + 1))
                 self._judge(Pause(lasts_us[at], firsts_us[at + 1], lasts[at]))
                 start = at + 1

@@ -149,7 +149,9 @@ class History(NamedTuple):
         """
         if query.since_us is None or query.since_us == EARLIEST_US:
             return NOTHING
-        lengths: Sequence[int] = _LOOK_US
+        # An increase needs several readings, which a time that is short for this sensor cannot have.
+        too_short_us = min(_LOOK_US[0], SHORT_READINGS * _spacing_us(later[0])) if later else 0
+        lengths = [each for each in _LOOK_US if each > too_short_us]
         if query.time_mean and not query.increase:
             # If the rule about outages needs the readings before the range anyway, those serve both purposes.
             if later[0].pauses.unjudged:
