@@ -5,18 +5,20 @@ A roll-up keeps no single readings, so it must leave out the same ones as a seri
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache
 from operator import sub
 from typing import Any
 
-from shoal.model.series.flags import flag_of
+from shoal.model.series.flags import flag_of, places
 from shoal.model.series.judgement import FieldRules, judge
 from shoal.model.series.outages import Pause
 from shoal.model.series.quantities import CODES
-from shoal.model.series.roll_ups import path_of
+from shoal.model.series.roll_ups import path_of, pointer
 from shoal.model.series.roll_ups_codec import Cell, Key, Reader, RollUp
-from shoal.model.series.roll_ups_fields import Reading
+from shoal.model.series.roll_ups_fields import NUMBER_FIELDS, Reading
+from shoal.model.series.series import interpretations
 from shoal.model.series.tracker import Cells, Tracker
 
 Rules = Callable[[str], FieldRules]
@@ -29,21 +31,31 @@ class Judge:
     def __init__(self, stream_id: str, rules: Rules, earlier: RollUp | None) -> None:
         self._stream_id = stream_id
         self.rules = cache(rules)
+        self._places = cache(_places)
         self._earlier = cache(lambda: earlier and Reader(earlier))
         self._earlier_cells = cache(self._cells_in_earlier)
 
     def sift(self, readings: Sequence[Reading], data: Sequence[Any], columns: Collection[Key]) -> None:
         """Replace by blanks the values that have failed or are taken out. `data` is that of each reading's event."""
-        names = {name for each in readings for name in (*each.numbers, *each.states)}
-        sieves = {name: sieve for name in names if (sieve := self.rules(name).sieve)}
+        counts = Counter(name for each in readings for name in (*each.numbers, *each.states))
+        sieves = {name: sieve for name in counts if (sieve := self.rules(name).sieve)}
+        # A flag may also stand in place of a field, which must then be one that the sensor usually has.
+        usual: dict[str, list[str]] = defaultdict(list)
         if any(each.flagged for each in readings):
-            # A flag may stand in place of any field that the sensor has had.
-            earlier = reader.column_keys() if (reader := self._earlier()) else []
-            names.update(key.name for key in (*columns, *earlier))
+            keys = (*columns, *(reader.column_keys() if (reader := self._earlier()) else ()))
+            for name in {*dict(counts.most_common(NUMBER_FIELDS)), *(key.name for key in keys)}:
+                for place in self._places(name):
+                    usual[place].append(name)
         for reading, own_data in zip(readings, data, strict=True):
             numbers = reading.numbers
-            suspects = names if reading.flagged else () if CODES.isdisjoint(numbers.values()) else [*numbers]
-            failed = [name for name in suspects if self._has_failed(reading, name, own_data)]
+            suspects = {name for place in reading.flagged for name in usual.get(place, ())}
+            if reading.flagged or not CODES.isdisjoint(numbers.values()):
+                suspects.update(
+                    name
+                    for name in (*numbers, *reading.states)
+                    if numbers.get(name) in CODES or not self._places(name).isdisjoint(reading.flagged)
+                )
+            failed = [name for name in sorted(suspects) if self._has_failed(reading, name, own_data)]
             for values in (numbers, reading.states):
                 rejected = [
                     name
@@ -92,6 +104,11 @@ class Judge:
         starts_us, counts, firsts_us, lasts_us, _ = reader.timing(key)
         minima, maxima, _, lasts, *_ = reader.values(key, starts_us)
         return [*zip(firsts_us, lasts_us, counts, minima, maxima, lasts, strict=True)]
+
+
+def _places(name: str) -> set[str]:
+    """Return the names of the objects in which the flag of a column may stand."""
+    return {pointer(parents) for steps in interpretations(path_of(name)) for parents, _ in places(steps)}
 
 
 def _summary(cell: Cell) -> tuple[Any, ...]:

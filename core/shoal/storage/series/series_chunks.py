@@ -16,6 +16,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Sequence
+from functools import cache
 from itertools import accumulate, chain
 from typing import Final, NamedTuple
 
@@ -165,7 +166,7 @@ def read_chunks(
     fitting = bisect_right([*accumulate(rows.costs)], CHUNK_BYTES) + 1
     if fitting < len(rows.positions):
         step = step.ending_at(rows.positions[fitting])
-    row_numbers = dict(zip(rows.positions, range(len(rows.positions)), strict=True))
+    row_numbers = cache(lambda: dict(zip(rows.positions, range(len(rows.positions)), strict=True)))
 
     # Series that differ only in their fields share their events, which are decoded once.
     fields_by_source = defaultdict(list)
@@ -174,7 +175,9 @@ def read_chunks(
     found = {}
     for (stream_id, event_type), fields in fields_by_source.items():
         positions = step.positions[stream_id]
-        own = rows.at([number for number in map(row_numbers.get, positions) if number is not None])
+        own = rows
+        if positions != rows.positions:
+            own = rows.at([number for number in map(row_numbers().get, positions) if number is not None])
         if event_type is not None:
             own = own.at([number for number, each in enumerate(own.types) if each == event_type])
         found[stream_id, event_type] = _read_fields(

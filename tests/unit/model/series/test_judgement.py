@@ -8,8 +8,10 @@ from shoal.model.series.extraction import Batch
 from shoal.model.series.flags import FLAGS, flag_of
 from shoal.model.series.judgement import FieldRules, judge
 from shoal.model.series.quantities import quantity_called, quantity_named
-from shoal.model.series.series import field_path, number_in, value_at
+from shoal.model.series.roll_ups import column
+from shoal.model.series.series import Fields, field_path, number_in, value_at
 from shoal.sensors import well_known
+from tests.support.roll_up_events import event, rolled_up
 
 NO_LINK = 0x80310000
 OVERFLOW = 2**32 - 1
@@ -147,3 +149,16 @@ DATA = st.recursive(LEAVES, lambda each: st.dictionaries(KEYS, each, max_size=4)
 def test_many_events_at_once_are_judged_like_each_alone(events, field):
     _, failed = Batch(events, ["s"] * 5, ["message"] * 5).column(field_path(field, "field"))
     assert sorted(failed) == [at for at, each in enumerate(events) if state(field, each) == "failed"]
+
+
+@given(st.lists(DATA, max_size=5), st.sampled_from(["v", "value", "temp", "a.temp", "Value.v", "a.0.val"]))
+def test_a_roll_up_keeps_the_readings_that_have_not_failed(events, field):
+    path = field_path(field, "field")
+    rows, _ = rolled_up([event(at + 1, at, each, "message") for at, each in enumerate(events)])
+    kept = [column(row, Fields(path), None) for row in rows]
+    sound = [
+        each
+        for each in events
+        if number_in(value_at(each, path)) is not None and state(field, each) != "failed"
+    ]
+    assert sum(sum(each.counts) for each in kept if each) == len(sound)
