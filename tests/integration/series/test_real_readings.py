@@ -106,6 +106,14 @@ async def test_a_gap_begins_where_the_mean_ends_whatever_the_range_is(board):
 
 
 @pytest.mark.slow
+async def test_a_range_may_begin_in_a_short_outage_and_have_a_long_one(board):
+    await send(board, {each: {"power": 2_000} for each in range(170)} | {190: {"power": 100}})
+    await send(board, {each: {"power": 100} for each in (*range(191, 240), DAY)})
+    query = f"every=1h&from={at(180)}&until={at(DAY)}"
+    assert (await column(board, "time_mean", "power", query))[0] == 100
+
+
+@pytest.mark.slow
 async def test_a_radio_that_loses_readings_has_outages_too(board):
     random = Random(0)
     heard = [each for each in range(478) if random.random() < 0.7 and each % 60 not in {0, 59}]

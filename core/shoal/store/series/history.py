@@ -198,7 +198,9 @@ class History(NamedTuple):
         lead = preceding
         if not (lead.pauses.hours and lead.span and lead.span.has(first.since_us - LOOK_US // 2)):
             pause_us = first.until_us - first.since_us
-            is_first_suspect = abs(first.value) > 0 and is_suspect(pause_us, _spacing_us(series))
+            # Other outages may have raised either spacing.
+            spacing_us = min(filter(None, map(_spacing_us, (preceding, series))), default=0)
+            is_first_suspect = abs(first.value) > 0 and is_suspect(pause_us, spacing_us)
             if not (is_first_suspect or pauses.ended(end_us).unjudged):
                 return pauses.ended(end_us)
             lead = await self._lead(query, first.since_us)
