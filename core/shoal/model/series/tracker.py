@@ -77,7 +77,7 @@ class Tracker:
         self._first_us: int | None = None
         self._last: tuple[int, float] | None = None
         """The time and the value of the last reading, unless a blank has followed it."""
-        self._spacing_us = 0.0
+        self.spacing_us = 0.0
         """The mean time between the latest readings, or 0 if that is not known yet."""
         self._hours: list[Hour] = []
         self._waiting: deque[tuple[int, Callable[[], Iterable[Hour]]]] = deque()
@@ -106,12 +106,12 @@ class Tracker:
             nexts_us = [*compress(nexts_us, kept)]
             values = [*compress(values, kept)]
         pauses_us = [*map(sub, nexts_us, times_us)]
-        if not self._spacing_us and len(first_pauses_us := sorted(pauses_us[:STEADY_PAUSES])) > 2:
-            self._spacing_us = first_pauses_us[len(first_pauses_us) // 3]
+        if not self.spacing_us and len(first_pauses_us := sorted(pauses_us[:STEADY_PAUSES])) > 2:
+            self.spacing_us = first_pauses_us[len(first_pauses_us) // 3]
         self._arrive(first_us)
         start = 0
         longest_us = max(pauses_us, default=0)
-        if longest_us > SHORTEST_US and self.matters(longest_us, min(self._spacing_us, *pauses_us)):
+        if longest_us > SHORTEST_US and self.matters(longest_us, min(self.spacing_us, *pauses_us)):
             for at in self._suspects(times_us, pauses_us):
                 self._wait(times_us[at], partial(hours_of, times_us, values, start, at + 1))
                 self._judge(Pause(times_us[at], nexts_us[at], values[at]))
@@ -119,7 +119,7 @@ class Tracker:
         if start < len(times_us):
             self._wait(times_us[-1], partial(hours_of, times_us, values, start, len(times_us)))
         if len(recent_us := times_us[-1 - STEADY_PAUSES :]) > 1:
-            self._spacing_us = (recent_us[-1] - recent_us[0]) / (len(recent_us) - 1)
+            self.spacing_us = (recent_us[-1] - recent_us[0]) / (len(recent_us) - 1)
         self._last = None if ends_blank else (times_us[-1], values[-1])
         return longest_us
 
@@ -130,7 +130,7 @@ class Tracker:
             return
         # A suspect pause is more than twice as long as the mean of the last few, which is quick to test.
         spans_us = chain(
-            [STEADY_PAUSES * self._spacing_us] * STEADY_PAUSES, map(sub, times_us[STEADY_PAUSES:], times_us)
+            [STEADY_PAUSES * self.spacing_us] * STEADY_PAUSES, map(sub, times_us[STEADY_PAUSES:], times_us)
         )
         for at in compress(count(), map(gt, map(mul, pauses_us, repeat(STEADY_PAUSES // 2)), spans_us)):
             earlier = min(bisect_left(times_us, times_us[at] - STEADY_US, 0, at) - 1, at - STEADY_PAUSES)
@@ -139,7 +139,7 @@ class Tracker:
             elif at >= STEADY_PAUSES:
                 spacing_us = (times_us[at] - times_us[at - STEADY_PAUSES]) / STEADY_PAUSES
             else:
-                spacing_us = self._spacing_us
+                spacing_us = self.spacing_us
             if is_suspect(pauses_us[at], spacing_us):
                 yield at
 
@@ -160,7 +160,7 @@ class Tracker:
             crossing_us = pause_us
         last_us = lasts_us[stop - 1]
         self._wait(last_us, partial(cells.hours, start, stop))
-        self._spacing_us = (last_us - before_us) / counts[stop - 1]
+        self.spacing_us = (last_us - before_us) / counts[stop - 1]
         self._last = last_us, lasts[stop - 1]
 
     def add_block(
@@ -169,17 +169,17 @@ class Tracker:
         """Add values whose own pauses are judged already. `last` is the time and the value of the last, or a blank."""
         self._arrive(first_us)
         self._wait(last[0], hours)
-        self._spacing_us = spacing_us
+        self.spacing_us = spacing_us
         self._last = None if math.isnan(last[1]) else last
 
     def pauses(self, ends: Span | None) -> Pauses:
         """Return what is left to judge. The last pause ends within `ends`, or None says that readings may follow."""
         pauses = Pauses(self._pace_us, (), (*self.unjudged,), self._first_us)
         if ends is not None:
-            if self._last is None or not self.matters(ends.until_us - self._last[0], self._spacing_us):
+            if self._last is None or not self.matters(ends.until_us - self._last[0], self.spacing_us):
                 return pauses
             # Even before an outage, the last value holds for the sensor's pace.
-            if ends.since_us - self._last[0] <= min(HOLD_US, self._pace_us or self._spacing_us):
+            if ends.since_us - self._last[0] <= min(HOLD_US, self._pace_us or self.spacing_us):
                 return pauses
         last = self._last and Pause(self._last[0], self._last[0], self._last[1])
         return pauses._replace(last=last, hours=(*self._all_hours(),))
@@ -187,7 +187,7 @@ class Tracker:
     def _arrive(self, time_us: int) -> None:
         if self._first_us is None:
             self._first_us = time_us
-        if self._last and self.matters(time_us - self._last[0], self._spacing_us):
+        if self._last and self.matters(time_us - self._last[0], self.spacing_us):
             self._judge(Pause(self._last[0], time_us, self._last[1]))
 
     def _wait(self, last_us: int, hours: Callable[[], Iterable[Hour]]) -> None:
