@@ -8,6 +8,7 @@ from random import Random
 
 from playwright.sync_api import Page, expect
 
+from shoal import ANY_VERSION, NewEvent
 from tests.support.farm import DAY, record
 from tests.support.fixtures.page import check_view
 
@@ -26,12 +27,15 @@ def point_at(page: Page, share: float) -> None:
 
 
 def gaps_s(page: Page, store, stream: str, pauses_s: list[int], value: object) -> list[int]:
-    """Record readings until now. Return the pause that each gap of their line stands for."""
+    """Record readings until the last full hour. Return the pause that each gap of their line stands for."""
     expect(page.locator("h1")).to_have_text("Streams")
     times_s = [*accumulate(pauses_s, initial=0)]
-    record(store, stream, "read", [((times_s[-1] - each) / 60, {"level": value}) for each in times_s])
-    now_ms = time.time_ns() // 10**6
-    found = page.evaluate(GAPS, [stream, "level", now_ms - (times_s[-1] + 60) * 1000, now_ms])
+    # The node sees only the pauses across full hours, so the readings must always lie at the same minutes.
+    end_s = int(time.time()) // 3600 * 3600
+    start_s = end_s - times_s[-1]
+    events = [NewEvent("read", {"level": value}, occurred_at=(start_s + each) * 10**6) for each in times_s]
+    store.streams.append(stream, ANY_VERSION, events)
+    found = page.evaluate(GAPS, [stream, "level", (start_s - 60) * 1000, end_s * 1000])
     # A gap is measured between intervals, so it is a little shorter than its pause.
     return [min(pauses_s, key=lambda pause_s: abs(pause_s - each / 1000)) for each in found]
 
@@ -51,7 +55,7 @@ def test_only_outages_are_gaps_when_the_pace_changes(page, visit, store) -> None
         "an outage in the history": ([*sparse, 20_000, *sparse, *dense], [20_000]),
         "an outage before a slower pace": ([*dense, 600, *dense, *sparse], [600, 3600]),
         "an outage between both": ([*sparse, 86_400, *dense], [86_400]),
-        "one reading within an outage": ([*dense, 900, 800, *dense], [900]),
+        "one reading within an outage": ([*dense, 900, 800, *dense], [900, 800]),
         "a reading a day before the others": ([86_400, *dense], []),
         "a reading two days before the others": ([172_800, *dense], [172_800]),
     }

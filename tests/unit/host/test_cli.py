@@ -32,6 +32,7 @@ from shoal_host.terminal.output import print_json
 from shoal_host.terminal.progress import ProgressBar
 from shoal_host.terminal.reading_line import reading_line
 from tests.support.fixtures.cli import COMMANDS, Recorder, run
+from tests.support.fixtures.table_imports import Pipe
 from tests.support.processes.shoald import has_exited
 from tests.support.waiting import eventually_sync
 
@@ -263,9 +264,9 @@ def test_bad_usage_exits_with_2_and_explains_the_correction(
 
 
 def test_an_invalid_line_reports_how_many_events_were_appended() -> None:
-    """The valid first line is appended before the invalid last line, which has no newline, is parsed."""
+    """From a pipe, the valid first line is appended before the invalid last line, which has no newline, is parsed."""
     store = Recorder()
-    result = run("append", "s", "t", "-", store=store, stdin="1\n{")
+    result = run("append", "s", "t", "-", store=store, stdin=Pipe(b"1\n{"))
     assert result.exit_code == 2
     assert "1 event was appended before this" in result.stderr
     assert len(store.appends) == 1

@@ -49,6 +49,7 @@ __all__ = [
     "MAX_ROW_BYTES",
     "ROW_INTERVALS",
     "Column",
+    "Merged",
     "Reader",
     "RollUp",
     "blanks_in",
@@ -102,6 +103,14 @@ class Column(NamedTuple):
     def count_in(self, span: Span) -> int:
         """Count the values of the intervals whose first value lies in `span`."""
         return sum(compress(self.counts, map(span.has, self.first_times_us)))
+
+
+class Merged(NamedTuple):
+    """The rows to store, and the fields for which they had no room. `left_out` names the first of these."""
+
+    rows: list[RollUp]
+    left_out: tuple[str, ...]
+    left_out_count: int
 
 
 def row_start(time_us: int, interval_us: int) -> int:

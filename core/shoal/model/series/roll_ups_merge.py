@@ -35,12 +35,12 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from operator import itemgetter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from shoal.model.lost import is_lost
 from shoal.model.rows import CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, STREAM_ID, Row
 from shoal.model.series.judgement import FieldRules
-from shoal.model.series.roll_ups import row_start
+from shoal.model.series.roll_ups import Merged, row_start
 from shoal.model.series.roll_ups_codec import (
     MAX_ROW_BYTES,
     ROW_INTERVALS,
@@ -75,14 +75,6 @@ _Blanks = list[tuple[int, int]]
 """The times and positions at which a field had no value (see `shoal.model.series.runs`)."""
 _Sample = tuple[int, int, Any, Shape]
 """The time, position and value of a field in one event, and the event's shape."""
-
-
-class Merged(NamedTuple):
-    """The rows to store, and the fields for which they had no room. `left_out` names the first of these."""
-
-    rows: list[RollUp]
-    left_out: tuple[str, ...]
-    left_out_count: int
 
 
 def merge(

@@ -18,8 +18,6 @@ from shoal.model.series.series import Fields, SeriesQuery, Value, field_path
 from shoal.sensors import home_assistant
 from shoal.sensors.latest.field_index import FieldIndex, Indexed
 from shoal.sensors.latest.fields import LatestStream, Wanted, unreadable_stream
-from shoal.sensors.latest.index_cache import cached_indexes
-from shoal.sensors.latest.query import latest
 from shoal.sensors.shown import ShownStream, needed_fields, shown
 from shoal.store.common.ports import Scope
 from shoal.store.local import LocalStore
@@ -130,6 +128,10 @@ async def _read(
     indexed: bool,
 ) -> list[LatestStream]:
     """Read the latest values from the newest events, and if `indexed` also from all older ones."""
+    # A node without a page or an alarm never needs these.
+    from shoal.sensors.latest.index_cache import cached_indexes
+    from shoal.sensors.latest.query import latest
+
     context = store.scans.context
     selection = EventFilter(system=scope.system)
     async with store.scans.turn():

@@ -19,7 +19,7 @@ from shoal.base.findings import Finding
 from shoal.base.text import first_few
 from shoal.errors import ShoalError
 from shoal.model.machine.head import Head
-from shoal.model.series.roll_ups_merge import Merged
+from shoal.model.series.roll_ups import Merged
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.loss_records import LOSSES, record
 
