@@ -201,7 +201,7 @@ async def highest(node, query: SeriesQuery = LITRES) -> float:
 @pytest.fixture
 def summarised(monkeypatch) -> None:
     monkeypatch.setattr(series_chunks, "DIRECT_EVENTS", 5)
-    monkeypatch.setattr("shoal.storage.series.summaries.STORED_EVENTS", 5)
+    monkeypatch.setattr("shoal.storage.series.summary_steps.STORED_EVENTS", 5)
 
 
 async def test_a_value_that_was_cached_before_the_damage_was_known_is_not_served(data, summarised):

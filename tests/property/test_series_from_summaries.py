@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 
 from shoal.model.series.series import Fields, SeriesQuery
 from shoal.model.time.corrections import Correction
-from shoal.storage.series import series_chunks, summaries, summaries_db
+from shoal.storage.series import series_chunks, summaries, summaries_db, summary_steps
 from shoal.store.common.ports import Scope
 from shoal.types import ANY_VERSION, CBOR, Event, NewEvent, timestamp
 from tests.support.disk.power_cut import scratch_root
@@ -119,6 +119,7 @@ def test_summaries_agree_with_reading_every_event(seed: int) -> None:
         patch.setattr(series_chunks, "DIRECT_EVENTS", 0)
         patch.setattr(series_chunks, "CHUNK_EVENTS", 20)
         patch.setattr(summaries_db, "BLOCK_VALUES", 3)
-        for name, value in {"STORED_EVENTS": 10, "PARTIAL_CHUNKS": 2, "REQUEST_STEPS": 100}.items():
-            patch.setattr(summaries, name, value)
+        patch.setattr(summary_steps, "STORED_EVENTS", 10)
+        patch.setattr(summary_steps, "PARTIAL_CHUNKS", 2)
+        patch.setattr(summaries, "REQUEST_STEPS", 100)
         asyncio.run(compare(Path(folder), Random(seed)))

@@ -17,7 +17,7 @@ from shoal.sensors.latest import indexing
 from shoal.sensors.latest.field_index import FieldIndex, Sample, outlines, shape_of
 from shoal.sensors.latest.index_cache import INDEXING, cached_indexes
 from shoal.sensors.latest.reading import latest_values
-from shoal.storage.series import series_chunks, summaries
+from shoal.storage.series import series_chunks, summary_steps
 from shoal.store.common.ports import Scope
 from shoal.types import ANY_VERSION, NewEvent, StreamWrite
 from tests.support.fixtures.nodes import commit, opened, small
@@ -112,14 +112,14 @@ async def test_later_streams_are_summarised_together_and_exactly(
 ) -> None:
     monkeypatch.setattr(series_chunks, "DIRECT_EVENTS", 0)
     monkeypatch.setattr(series_chunks, "CHUNK_EVENTS", 25)
-    monkeypatch.setattr(summaries, "STORED_EVENTS", 1)
+    monkeypatch.setattr(summary_steps, "STORED_EVENTS", 1)
     together = []
 
     def recorded(*arguments: Any) -> Any:
         together.append({(each.stream_id, each.fields.value) for each in arguments[2]})
         return series_chunks.read_chunks(*arguments)
 
-    monkeypatch.setattr(summaries, "read_chunks", recorded)
+    monkeypatch.setattr(summary_steps, "read_chunks", recorded)
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         await fill(node, Random(1), range(60))
@@ -146,7 +146,7 @@ def spoil_the_last_stream(data_dir: Path) -> None:
 
 async def test_a_damaged_neighbour_spoils_no_other_stream(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(series_chunks, "DIRECT_EVENTS", 0)
-    monkeypatch.setattr(summaries, "STORED_EVENTS", 1)
+    monkeypatch.setattr(summary_steps, "STORED_EVENTS", 1)
     async with opened(small(tmp_path)) as node:
         for name in NAMES * 30:
             await node.store("main").streams.append(name, ANY_VERSION, [NewEvent("t", {"m": 1})])

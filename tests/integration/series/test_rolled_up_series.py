@@ -13,7 +13,7 @@ from shoal.model.series.roll_ups import RollUp
 from shoal.model.series.roll_ups_merge import merge
 from shoal.model.series.runs import RunMark
 from shoal.model.series.series import Fields, SeriesQuery
-from shoal.storage.series import series_chunks, series_roll_ups, summaries, summaries_db
+from shoal.storage.series import series_chunks, series_roll_ups, summaries, summaries_db, summary_steps
 from shoal.store.common.ports import Bounds, Scope
 from shoal.store.reads.stream_reads import live_head
 from shoal.store.series.scans import scan_view
@@ -34,7 +34,7 @@ async def node(request, tmp_path, monkeypatch):
         monkeypatch.setattr(series_chunks, "DIRECT_EVENTS", 0)
         monkeypatch.setattr(series_chunks, "CHUNK_EVENTS", 20)
         monkeypatch.setattr(summaries_db, "BLOCK_VALUES", 3)
-        monkeypatch.setattr(summaries, "STORED_EVENTS", 10)
+        monkeypatch.setattr(summary_steps, "STORED_EVENTS", 10)
         monkeypatch.setattr(summaries, "REQUEST_STEPS", 100)
     async with opened(small(tmp_path)) as node:
         yield node

@@ -12,7 +12,7 @@ import shoal
 from shoal import ANY_VERSION, NewEvent
 from shoal.client import remote
 from shoal.errors import ShuttingDown, Timeout
-from shoal.storage.series import series_candidates, series_chunks, summaries
+from shoal.storage.series import series_candidates, series_chunks, summaries, summary_steps
 from shoal.storage.series.summaries_db import SummariesDb
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.nodes import commit, opened, small
@@ -28,7 +28,7 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(series_candidates, name, 5)
     monkeypatch.setattr(series_chunks, "DIRECT_EVENTS", 5)
     monkeypatch.setattr(series_chunks, "CHUNK_EVENTS", 10)
-    monkeypatch.setattr(summaries, "STORED_EVENTS", 5)
+    monkeypatch.setattr(summary_steps, "STORED_EVENTS", 5)
 
 
 @pytest.fixture

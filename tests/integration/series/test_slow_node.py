@@ -13,7 +13,7 @@ from shoal.model.series.series import Fields, SeriesQuery
 from shoal.sensors.latest import index_cache, reading
 from shoal.sensors.latest.reading import latest_values
 from shoal.storage.queries import queries
-from shoal.storage.series import series_candidates, summaries
+from shoal.storage.series import series_candidates, series_chunks, summary_steps
 from shoal.store.common.ports import Scope
 from shoal.store.series.scans import LocalScans
 from tests.support.fixtures.nodes import commit, opened, small
@@ -56,7 +56,7 @@ async def test_first_series_are_samples_and_a_later_one_is_exact(node, monkeypat
     with monkeypatch.context() as briefly:
         briefly.setattr(store._context, "timeout_ms", TIMEOUT_MS)
         scans = LocalScans(store._context, store.scans._summaries)
-    slow_down(store, monkeypatch, (summaries, "is_large"), (summaries, "_step"), (queries, "series"))
+    slow_down(store, monkeypatch, (series_chunks, "is_large"), (summary_steps, "step"), (queries, "series"))
     charts = await asyncio.gather(*(scans.series(QUERY, Scope()) for _ in range(4)))
     assert charts[0].sampled
     assert {max(point.maximum for point in each.points.values()) for each in charts} == {EVENTS - 1}

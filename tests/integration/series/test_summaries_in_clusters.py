@@ -13,7 +13,7 @@ import pytest
 from shoal.model.series.series import Fields, SeriesQuery
 from shoal.node.node import Node
 from shoal.storage.recovery import DIVERGED
-from shoal.storage.series import series_candidates, series_chunks, summaries
+from shoal.storage.series import series_candidates, series_chunks, summary_steps
 from shoal.store.common.ports import Scope
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.backups import back_up, restored
@@ -34,7 +34,7 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(series_candidates, name, 5)
     monkeypatch.setattr(series_chunks, "DIRECT_EVENTS", 5)
     monkeypatch.setattr(series_chunks, "CHUNK_EVENTS", 20)
-    monkeypatch.setattr(summaries, "STORED_EVENTS", 5)
+    monkeypatch.setattr(summary_steps, "STORED_EVENTS", 5)
 
 
 async def record(node: Node, numbers: Iterable[int], stream: str = "s") -> None:

@@ -13,7 +13,7 @@ import pytest
 from shoal.model.series.series import Fields, Series, SeriesQuery
 from shoal.node.node import Dependencies
 from shoal.storage.disk.workers import run_job
-from shoal.storage.series import series_candidates, series_chunks, summaries, summaries_db
+from shoal.storage.series import series_candidates, series_chunks, summaries, summaries_db, summary_steps
 from shoal.store.common.ports import Scope
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent
@@ -31,7 +31,7 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(series_candidates, name, value)
     monkeypatch.setattr(series_chunks, "DIRECT_EVENTS", 20)
     monkeypatch.setattr(series_chunks, "CHUNK_EVENTS", 100)
-    monkeypatch.setattr(summaries, "STORED_EVENTS", 20)
+    monkeypatch.setattr(summary_steps, "STORED_EVENTS", 20)
     monkeypatch.setattr(summaries_db, "BLOCK_VALUES", 16)
 
 
@@ -44,7 +44,7 @@ def chunks_read(monkeypatch: pytest.MonkeyPatch) -> list[range]:
         gaps.append(arguments[-1])
         return series_chunks.read_chunks(*arguments)
 
-    monkeypatch.setattr(summaries, "read_chunks", recorded)
+    monkeypatch.setattr(summary_steps, "read_chunks", recorded)
     return gaps
 
 

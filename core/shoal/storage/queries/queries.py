@@ -7,6 +7,10 @@ A query's decorator `reads` declares which events its result depends on. On a da
 result can be trusted (see `shoal.storage.extents`). It takes a function of the result and the query's arguments.
 """
 
+import apsw
+
+from shoal.model.series.series import Series, SeriesQuery
+from shoal.storage.extents import of_series, reads
 from shoal.storage.filters import version_after
 from shoal.storage.queries.causation import causation_lookups
 from shoal.storage.queries.conditions import first_match, removed_match
@@ -63,8 +67,8 @@ from shoal.storage.queries.streams import (
     streams,
 )
 from shoal.storage.series.roll_ups import roll_up_page, with_roll_ups
-from shoal.storage.series.series import series
 from shoal.storage.tables.sizes_db import surplus
+from shoal.store.common.ports import ScanView
 
 __all__ = [
     "causation_lookups",
@@ -128,3 +132,13 @@ __all__ = [
     "version_after",
     "with_roll_ups",
 ]
+
+
+@reads(of_series)
+def series(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> Series:
+    """Compute the time series of a field from its events."""
+    from shoal.storage.series.series import (
+        series as computed,  # a node whose data nobody charts never needs it
+    )
+
+    return computed(connection, view, query)

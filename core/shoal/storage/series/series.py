@@ -27,8 +27,6 @@ from shoal.model.series.series import (
 )
 from shoal.model.time.timestamps import ALWAYS, Span, happened
 from shoal.storage.extents import (
-    of_series,
-    reads,
     without_altered,
 )
 from shoal.storage.filters import COST, happened_at
@@ -62,7 +60,6 @@ class _Events(NamedTuple):
     time: str
 
 
-@reads(of_series)
 def series(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> Series:
     """Compute the time series of a field. If the events exceed the row or byte limit, use a sample."""
     # Events that were removed since the view was taken may be in roll-ups by now, and must not count twice.

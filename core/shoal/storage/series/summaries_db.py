@@ -59,6 +59,10 @@ _SCHEMA: Final = """
 _log = logging.getLogger(__name__)
 
 
+class SummariesFullError(Exception):
+    """The cache of time series summaries is full, and nothing can be evicted because all of it is in use."""
+
+
 class SummariesLostError(Exception):
     """The summaries file was discarded after an error.
 
