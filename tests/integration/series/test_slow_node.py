@@ -10,7 +10,7 @@ import pytest
 
 from shoal import ANY_VERSION, NewEvent
 from shoal.model.series.series import Fields, SeriesQuery
-from shoal.sensors.latest import index_cache, reading
+from shoal.sensors.latest import index_cache
 from shoal.sensors.latest.reading import latest_values
 from shoal.storage.queries import queries
 from shoal.storage.series import series_candidates, series_chunks, summary_steps
@@ -77,6 +77,6 @@ async def test_the_latest_values_do_not_wait_for_a_slow_index(node, monkeypatch)
         finally:  # The read of the newest events is not slowed, and must not fail on a busy machine.
             monkeypatch.setattr(store._context.reader, "_timeout_ms", 5_000)
 
-    monkeypatch.setattr(reading, "cached_indexes", indexes_in_a_hurry)
+    monkeypatch.setattr(index_cache, "cached_indexes", indexes_in_a_hurry)
     (stream,) = await latest_values(store, ["a"], Scope())
     assert [each.value for each in stream.fields] == [EVENTS - 1]
