@@ -14,7 +14,7 @@ when it begins to fire, but the stream has one incident, which ends with its las
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -196,7 +196,7 @@ class Evaluator:
         """Map each part that meets the condition, but is not firing yet, to the time when the condition began."""
         waiting = (each for each in self._parts() if each.latest.holds and not each.is_firing)
         return self._restored | {
-            _key(each.latest.subject, each.latest.part): each.since_ms for each in waiting
+            key_of(each.latest.subject, each.latest.part): each.since_ms for each in waiting
         }
 
     def _parts(self, name: str | None = None) -> list[_Part]:
@@ -218,9 +218,9 @@ class Evaluator:
         """Return the parts of a subject that are firing."""
         return sorted(each.latest.part for each in self._parts(name) if each.is_firing)
 
-    def latest(self, name: str) -> Observation | None:
+    def latest(self, name: str, without: Container[str] = ()) -> Observation | None:
         """Return a subject's last observation, unless this leader has made none. It names all parts that hold."""
-        observed = [each for each in self.active(name).values() if each.message]
+        observed = [each for part, each in self.active(name).items() if each.message and part not in without]
         if not (holding := [each for each in observed if each.holds]):
             return next(iter(observed), None)
         return holding[0]._replace(message=" and ".join(each.message for each in holding[:NAMED_SUBJECTS]))
@@ -228,7 +228,7 @@ class Evaluator:
     def observe(self, observation: Observation) -> None:
         """Record an observation, which stays valid until the same part of the subject is observed again."""
         name = observation.subject
-        since_ms = self._restored.pop(_key(name, observation.part), observation.at_ms)
+        since_ms = self._restored.pop(key_of(name, observation.part), observation.at_ms)
         part = self._subjects.get(name, {}).get(observation.part)
         if part is None:
             if not observation.holds or (self.full and name not in self._subjects):
@@ -269,7 +269,7 @@ class Evaluator:
 
     def move_wait(self, name: str, held_ms: int, part: str = "") -> None:
         """Correct how long the alarm condition has been true for `name`, after an event arrived out of order."""
-        self._restored.pop(_key(name, part), None)
+        self._restored.pop(key_of(name, part), None)
         found = self._subjects.get(name, {}).get(part)
         if found is not None and found.latest.holds:
             found.latest = found.latest._replace(held_ms=held_ms)
@@ -283,7 +283,7 @@ class Evaluator:
         # Waits are saved in wall time. An alarm that starts before the clock is set can thus only restore them later.
         for part in self._parts():
             if part.latest.holds and part.since_ms <= first_check_ms:
-                key = _key(part.latest.subject, part.latest.part)
+                key = key_of(part.latest.subject, part.latest.part)
                 part.since_ms = min(part.since_ms, waiting_since_ms.get(key, part.since_ms))
 
     def changes(self, now_ms: int) -> list[Observation]:
@@ -351,13 +351,14 @@ class Evaluator:
             self._changes.append(part.latest)
 
 
-def _key(subject: str, part: str) -> str:
+def key_of(subject: str, part: str) -> str:
+    """Return one text for a subject and its part."""
     # No stream id contains NUL.
     return f"{subject}\0{part}" if part else subject
 
 
 def subject_of(key: str) -> str:
-    """Return the subject for a key of `Evaluator.waiting_since_ms`."""
+    """Return the subject in a result of `key_of`."""
     return key.partition("\0")[0]
 
 

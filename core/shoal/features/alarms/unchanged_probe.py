@@ -26,7 +26,7 @@ from shoal.features.alarms.timeline import Reading, Timeline
 from shoal.features.alarms.value_doubts import why_incomparable, why_unusable
 from shoal.features.alarms.value_probe import ValueProbe
 from shoal.features.alarms.watched_sensors import Order
-from shoal.features.alarms.wording import Wording, shown_text
+from shoal.features.alarms.wording import Wording, is_out_of_reach, shown_text
 from shoal.model.series.series import number_in
 from shoal.types import Event
 
@@ -95,7 +95,7 @@ class UnchangedProbe(ValueProbe):
         if value is None or isinstance(value, tuple | Blank):
             return None, why_incomparable(found)
         verdict = self.sensors.judge(stream_id, event.event_type, found, order)
-        if not self._counts(stream_id, verdict):
+        if is_out_of_reach(value) or not self._counts(stream_id, verdict):
             return None, why_unusable(found, verdict)
         self._doubts.stream_with_value = self._doubts.stream_with_value or stream_id
         message = f"{wording.name} is {short(shown_text(value, wording))}"

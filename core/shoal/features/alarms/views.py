@@ -24,7 +24,8 @@ from shoal.types import timestamp
 
 _SUBJECTS_NAMED: Final = 3
 
-Status = Literal["firing", "over", "test"]
+Status = Literal["firing", "over", "test", "lost", "past"]
+"""`lost` tells of a sensor that no longer reports, and `past` of an incident that was over when its readings came."""
 
 
 class Notice(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -50,11 +51,19 @@ class PastIncident(msgspec.Struct, frozen=True):
     until: str
 
 
+class FiringPart(msgspec.Struct, frozen=True):
+    """One detector or sensor of a stream for which an alarm fires. A mute can name its `part`."""
+
+    part: str
+    message: str
+    muted_until: str | msgspec.UnsetType = msgspec.UNSET
+
+
 class Firing(msgspec.Struct, frozen=True):
     """A stream, node or subscription for which an alarm fires, with the start time (RFC 3339) and the cause.
 
     `latest` describes the subject as it is now, if that differs from `message`. `muted_until` appears while a mute
-    holds back its notifications.
+    holds back its notifications. `parts` has the firing detectors or sensors of a stream.
     """
 
     subject: str
@@ -62,13 +71,15 @@ class Firing(msgspec.Struct, frozen=True):
     message: str
     latest: str | msgspec.UnsetType = msgspec.UNSET
     muted_until: str | msgspec.UnsetType = msgspec.UNSET
+    parts: list[FiringPart] | msgspec.UnsetType = msgspec.UNSET
 
 
 class Mute(msgspec.Struct, frozen=True):
-    """A mute of one subject, or of the whole alarm if `subject` is null. It ends at `until` (RFC 3339)."""
+    """A mute of one subject or its `part`, or of the whole alarm if `subject` is null. `until` is in RFC 3339."""
 
     subject: str | None
     until: str
+    part: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class More(msgspec.Struct, frozen=True):

@@ -18,6 +18,8 @@ from shoal.sensors.shown import ShownField
 from shoal.sensors.states import stored_text
 
 _NAMED_STATES: Final = 6
+_OUT_OF_REACH: Final = {"offline": {"offline", "online"}, "unknown": {"unknown"}}
+"""The words that a gateway sends in place of a state, each with the texts of `equals` for which it is a state."""
 
 
 class Wording(NamedTuple):
@@ -48,6 +50,12 @@ def judge(condition: ValueCondition, value: object, wording: Wording) -> tuple[b
         elif is_named and field.unit and field.kind == "number":
             text = f"{text} {field.unit}"
     return holds, f"{name} is {short(text)}"
+
+
+def is_out_of_reach(value: object, wanted: str | None = None) -> bool:
+    """Return whether a value only says that the sensor cannot be asked, and the alarm is not about just that."""
+    word = value.casefold() if isinstance(value, str) else ""
+    return word in _OUT_OF_REACH and (wanted or "").casefold() not in _OUT_OF_REACH[word]
 
 
 def shown_text(value: str | float, wording: Wording) -> str:

@@ -328,7 +328,9 @@ def _described(shown: Alarm) -> str:
 
 def _mutes(shown: Alarm) -> list[str]:
     return [
-        f"muted until {_local(each.until)}" + (f" for {each.subject}" if each.subject else "")
+        f"muted until {_local(each.until)}"
+        + (f" for {each.subject}" if each.subject else "")
+        + (f" ({each.part})" if each.part else "")
         for each in shown.mutes or ()
     ]
 
@@ -443,6 +445,29 @@ def _print_mutes(shown: Alarm, *, as_json: bool) -> None:
         return
     for each in _mutes(shown) or ["not muted"]:
         click.echo(one_line(f"{shown.name} is {each}"))
+
+
+@alarm.command(
+    epilog=examples("shoal alarm diagnostic mill flood", "shoal alarm diagnostic mill flood --off")
+)
+@click.argument("stream", metavar="STREAM", type=NAME)
+@click.argument("field", metavar="FIELD", type=NAME)
+@click.option("--off", is_flag=True, help="Let the alarms watch the field again.")
+@target_options
+def diagnostic(target: Target, stream: str, field: str, *, off: bool, as_json: bool) -> None:
+    """Mark a harmless FIELD of STREAM as a diagnostic.
+
+    Alarms for leaks, smoke and gas then leave the field out, unless their --field names it.
+    """
+    fields = _with_alarms(target, lambda alarms: alarms.mark_diagnostic(stream, field, diagnostic=not off))
+    print_result(
+        {"stream": stream, "field": field, "diagnostic": not off},
+        one_line(f"{field} in {stream} is {'no' if off else 'a'} diagnostic"),
+        as_json=as_json,
+    )
+    if field not in fields:
+        shown = f". Its fields are {first_few(fields, _NAMED_SENSORS)}" if fields else ""
+        note(one_line(f"warning: {stream} shows no field {field!r}: check the spelling{shown}"))
 
 
 @alarm.command("test", epilog=examples("shoal alarm test hot"))
