@@ -23,6 +23,9 @@ FORMS: Final = (
 YEAR_US: Final = 365 * 86_400 * 1_000_000
 """One year in microseconds. A timestamp below this value was probably given in seconds or milliseconds."""
 
+PLAUSIBLE_S: Final = (946_684_800, 7_258_118_400)
+"""The range of plausible Unix times, the years 2000 to 2199. It excludes the 1970 that an unset clock reports."""
+
 _LEAST_SECONDS: Final = 10**8
 """March 1973, in seconds since 1970. A smaller number is unlikely to be a timestamp, whatever its unit."""
 # In seconds this would be the year 2286, so from here on a number is more likely to be in milliseconds.
@@ -158,6 +161,16 @@ def is_doubtful_bound(time_us: int) -> bool:
     return _looks_like_other_unit(time_us) or (
         0 < time_us < YEAR_US and not isinstance(time_us, Microseconds)
     )
+
+
+def units_per_second(time: float) -> int | None:
+    """Return 1 for a Unix time in seconds, 1,000 for milliseconds and so on, or None if no unit makes it plausible."""
+    first, last = PLAUSIBLE_S
+    # The plausible ranges of the four units do not overlap, so the size of the number reveals its unit.
+    for per_second in (1, 10**3, 10**6, 10**9):
+        if first * per_second <= time < last * per_second:
+            return per_second
+    return None
 
 
 def wrong_unit(number: int, pointer: str) -> InvalidRequest:

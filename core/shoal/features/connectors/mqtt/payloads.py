@@ -14,7 +14,7 @@ import msgspec
 from shoal.base.patterns import STRING_CONTENT
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.strict_json import check_json
-from shoal.model.time.timestamps import parse_timestamp, read_time_text
+from shoal.model.time.timestamps import PLAUSIBLE_S, parse_timestamp, read_time_text, units_per_second
 from shoal.types import BINARY, Limits
 
 _STRING_OR_NAN: Final = re.compile(
@@ -34,8 +34,6 @@ States, sentences, times, versions and addresses have none of these.
 """
 _OPENS_JSON: Final = re.compile(rb"(?:\[\s*)?\{")
 _SAMPLE_BYTES: Final = 1_024
-_PLAUSIBLE_S: Final = (946_684_800, 7_258_118_400)
-"""The range of plausible Unix times, the years 2000 to 2199. It excludes the 1970 that an unset clock reports."""
 
 _AS_BYTES: Final = (
     "stored as bytes, which charts and alarms cannot read: if the messages have readings, as Sparkplug's do, let the "
@@ -105,17 +103,12 @@ def fallback_of(payload: bytes, value: Any) -> str | None:
 
 def time_of(value: Any, zone: tzinfo | None, now_us: int) -> int:
     """Return the microseconds since 1970 of an ISO 8601 time, or of a Unix time in any unit. Raises ValueError."""
-    first, last = _PLAUSIBLE_S
+    first, last = PLAUSIBLE_S
     if isinstance(value, str) and re.fullmatch(r"[0-9]{9,19}(\.[0-9]+)?", value):
         value = float(value)
-    if type(value) in (int, float):
-        # The plausible ranges of the four units do not overlap, so the size of the number reveals its unit.
-        for per_second in (1, 10**3, 10**6, 10**9):
-            if first * per_second <= value < last * per_second:
-                return int(
-                    value * 10**6 // per_second if type(value) is int else round(value * (10**6 / per_second))
-                )
-    elif isinstance(value, str):
+    if type(value) in (int, float) and (per_second := units_per_second(value)):
+        return int(value * 10**6 // per_second if type(value) is int else round(value * (10**6 / per_second)))
+    if isinstance(value, str):
         try:
             parsed = read_time_text(value) or datetime.fromisoformat(value)
         except ValueError:
