@@ -17,6 +17,8 @@ pytestmark = pytest.mark.slow
 
 PATIENCE_S = 90
 
+HALL_NS = 1_700_000_000 * 10**9
+
 
 @pytest.mark.parametrize(
     ("names", "kills", "count"),
@@ -50,7 +52,7 @@ def test_both_databases_get_each_event_once(tmp_path, names, kills, count):
             node.start()
         append("odd", [0.5, "\0", 1.5])
         eventually_sync(
-            lambda: urlopen(f"{nodes[0].url}/write", b"sample,room=hall n=1i 5000").close() is None,  # noqa: S310 - the test's own node
+            lambda: urlopen(f"{nodes[0].url}/write", b"sample,room=hall n=1i %d" % HALL_NS).close() is None,  # noqa: S310 - the test's own node
             ignoring=OSError,
             timeout_s=PATIENCE_S,
         )
@@ -60,4 +62,6 @@ def test_both_databases_get_each_event_once(tmp_path, names, kills, count):
         query = """SELECT count(*), count(DISTINCT position) FROM "Readings" WHERE stream_id LIKE 'north/%'"""
         assert postgresql.sql(query, rows) == [f"{total}|{total}"]
         assert influxdb.query("SELECT count(n) FROM sample", points)[0]["count"] == total
-        assert influxdb.query("SELECT n FROM sample WHERE room = 'hall'", points) == [{"time": 5000, "n": 1}]
+        assert influxdb.query("SELECT n FROM sample WHERE room = 'hall'", points) == [
+            {"time": HALL_NS, "n": 1}
+        ]

@@ -108,7 +108,7 @@ def test_random_points_are_read_as_they_were_written() -> None:
     def escaped(text: str, special: str = " ,=") -> str:
         return "".join(f"\\{each}" if each in special else each for each in text)
 
-    for time_us in range(500):
+    for time_us in range(10**15, 10**15 + 500):
         measurement, tags = name(), {name(): name() for _ in range(random.randrange(4))}
         fields = {name(): name() + random.choice("\n\\") for _ in range(random.randint(1, 3))}
         pairs = {key: f",{escaped(key)}={escaped(value)}" for key, value in tags.items()}

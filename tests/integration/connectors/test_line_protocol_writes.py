@@ -12,6 +12,7 @@ import pytest
 
 from shoal.features.connectors.influx import mistakes
 from shoal.features.connectors.influx.mistakes import Mistakes
+from tests.support.fixtures.alarms import hurry, set_alarm, webhook
 from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.http_node import HttpNode, running_node
 from tests.support.fixtures.tokens import add, bearer
@@ -130,35 +131,47 @@ async def test_concurrent_requests_through_all_members_store_a_return_once(
         assert await letters(nodes[0], "m") == "AB" * 6
 
 
-def send_with_both_clients(node: HttpNode, states: list[bool], *, precise: bool) -> None:
+async def test_a_value_returns_to_a_time_whose_unit_is_not_stated(tmp_path: Path) -> None:
+    async with running_node(tmp_path) as node:
+        await write(node, "m", "A", "B", "A", "A", time_ns=SECONDS)
+        assert await letters(node, "m") == "ABA"
+
+
+async def test_each_leak_of_a_detector_with_an_unset_clock_is_told(tmp_path: Path, monkeypatch) -> None:
+    hurry(monkeypatch)
+    async with webhook() as phone, running_node(tmp_path) as node:
+        await post(node, "cellar water_leak=false")
+        await set_alarm(node, "leak", {"kind": "value", "field": "water_leak", "equals": "wet"}, phone.url)
+        # The detector restarts before its second leak, so that it has the same uptime.
+        for point in ("true 4", "false 60", "true 4"):
+            await post(node, f"cellar water_leak={point}", "precision=s")
+            await phone.next()
+    assert [each["state"] for each in phone.attempts] == ["firing", "over", "firing"]
+
+
+def send_with_both_clients(node: HttpNode, states: list[bool]) -> None:
     import influxdb
     import influxdb_client
     from influxdb_client.client.write_api import SYNCHRONOUS
 
     points = [{"measurement": "door", "fields": {"open": state}, "time": SECONDS} for state in states]
     with influxdb.InfluxDBClient(*node.address, database="kitchen") as client:
-        client.write_points(points, time_precision="s" if precise else None)
+        client.write_points(points, time_precision="s")
     with influxdb_client.InfluxDBClient(node.url, "any", org="any") as client:
-        client.write_api(SYNCHRONOUS).write(
-            "freezer", record=points, write_precision="s" if precise else "ns"
-        )
+        client.write_api(SYNCHRONOUS).write("freezer", record=points, write_precision="s")
 
 
 @pytest.mark.slow
 async def test_the_clients_of_influxdb_get_reports_whose_remedies_end_them(tmp_path: Path, caplog) -> None:
     async with running_node(tmp_path) as node:
         with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # in the clients
-            await asyncio.to_thread(send_with_both_clients, node, [True], precise=False)
-            mixed, dated = await problems(node)
+            await asyncio.to_thread(send_with_both_clients, node, [True])
+            [mixed] = await problems(node)
             assert "'freezer' and 'kitchen' are mixed in the stream 'door'" in mixed
             assert mixed in caplog.text
-            assert "dated 1970 in the stream 'door'" in dated
-            assert "`precision=s`" in dated
-            await asyncio.to_thread(send_with_both_clients, node, [True], precise=True)
-            assert await problems(node) == [mixed]
             for method, path in re.findall(r"`(\w+) (/\S+)`", mixed):
                 assert (await node.call(method, path)).status < 300
-            await asyncio.to_thread(send_with_both_clients, node, [True, False, True], precise=True)
+            await asyncio.to_thread(send_with_both_clients, node, [True, False, True])
         assert await problems(node) == []
         for name in ("freezer", "kitchen"):
             events = (await node.call("GET", f"/v1/stores/{name}/events")).json["events"]
@@ -182,7 +195,7 @@ async def test_a_limited_token_sees_only_the_mistakes_in_its_streams(tmp_path: P
         before = await problems(node, **own)
         for database in ("c", "d"):
             await post(node, "hidden f=1 1", f"db={database}", **admin)
-        assert len(before) == 2
+        assert len(before) == 1
         assert await problems(node, **own) == before
         assert await problems(node, **other) == []
         assert all("'hidden' and 1 more" in text for text in await problems(node, **admin))
@@ -194,10 +207,9 @@ def reported(noted: Mistakes, now_ms: int) -> list[str]:
 
 def test_reports_end_an_hour_after_the_senders_were_told_apart_or_stopped() -> None:
     noted = Mistakes()
-    noted.note_times("main", ["t"], {"t"}, 0)
     for database in ("main", "no store's name"):
         noted.note_databases(database, ["t"], {"main"}, 0)
-    mixed, _ = reported(noted, mistakes.REPORTED_MS - 1)
+    [mixed] = reported(noted, mistakes.REPORTED_MS - 1)
     assert mixed.endswith(". Add a tag that tells the senders apart")
     for database, stream_id in (("main", "t"), ("no store's name", "t,room=a")) * 2:
         noted.note_databases(database, [stream_id], {"main"}, 1)
@@ -210,8 +222,4 @@ def test_only_a_limited_number_of_streams_is_remembered() -> None:
     noted.note_databases("a", streams, {"main"}, 0)
     assert noted.note_databases("b", streams[:1], {"main"}, 0) is None
     noted.note_databases("b", streams[2:], {"main"}, 0)
-    noted.note_times("main", streams, {*streams}, 0)
-    assert [f"and {mistakes.REPORTED_STREAMS - 1} more" in text for text in reported(noted, 0)] == [
-        True,
-        True,
-    ]
+    assert [f"and {mistakes.REPORTED_STREAMS - 1} more" in text for text in reported(noted, 0)] == [True]

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from shoal.base.patterns import STRING_CONTENT, repeated
 from shoal.errors import InvalidRequest
+from shoal.model.time.timestamps import YEAR_US, units_per_second
 
 PRECISIONS: Final = {
     **dict.fromkeys(("ns", "n"), 1),
@@ -27,9 +28,10 @@ PRECISIONS: Final = {
 MAX_FIELDS: Final = 10_000
 
 Point = tuple[str, dict[str, Any], int | None]
-"""A parsed line: the measurement and tags as they were sent, the fields, and the timestamp in nanoseconds."""
+"""A parsed line: the measurement and tags as they were sent, the fields, and the time in nanoseconds, if known."""
 
 _INT64: Final = 1 << 63
+_YEAR_NS: Final = YEAR_US * 1000
 # `surrogateescape` turns bytes that are not UTF-8 into these surrogates.
 _NOT_UTF_8: Final = r"\udc80-\udcff"
 _UNPRINTABLE: Final = rf"\x00-\x1f\x7f{_NOT_UTF_8}"
@@ -87,10 +89,10 @@ def _from_utf_8(text: str) -> str:
     return text if text.isascii() else text.encode("latin-1").decode("utf-8", "surrogateescape")
 
 
-def parse(text: str, unit_ns: int, at: int = 0) -> Iterator[tuple[int, Point | str]]:
+def parse(text: str, unit_ns: int | None, at: int = 0) -> Iterator[tuple[int, Point | str]]:
     """Parse the result of `decode`. Yield (offset, point) for each line, or (offset, reason) if it is invalid.
 
-    Comment lines are skipped. Parsing begins at the offset `at`.
+    Comment lines are skipped. Parsing begins at the offset `at`. `unit_ns` is None if the sender states no unit.
     """
     while (start := _start(text, at)) and (key := start[1]):
         found: Point | str
@@ -132,7 +134,7 @@ def parse_series(key: str) -> tuple[str, str, dict[str, str]]:
     )
 
 
-def _fields(text: str, at: int, unit_ns: int) -> tuple[dict[str, Any], int | None, int]:
+def _fields(text: str, at: int, unit_ns: int | None) -> tuple[dict[str, Any], int | None, int]:
     """Return the fields that begin at `at`, the timestamp, and the offset of the next line. Raises ValueError."""
     fields: dict[str, Any] = {}
     value: Any
@@ -157,13 +159,23 @@ def _fields(text: str, at: int, unit_ns: int) -> tuple[dict[str, Any], int | Non
         fields[_KEY_ESCAPE.sub(r"\1", key) if "\\" in key else key] = value
         at = field.end()
         if more is None:
-            time_ns = None if time is None else int(time) * unit_ns
-            if time_ns is not None and not -_INT64 <= time_ns < _INT64:
-                raise ValueError(f"the timestamp {time} is not in the years 1677 to 2262: check `precision`")
-            return fields, time_ns, at
+            return fields, None if time is None else _time_ns(int(time), unit_ns), at
         if len(fields) >= MAX_FIELDS:
             raise ValueError(f"the line has more than {MAX_FIELDS} fields")
     raise ValueError(_why_no_field(text, at))
+
+
+def _time_ns(timestamp: int, unit_ns: int | None) -> int | None:
+    """Return a timestamp in nanoseconds, or None if it comes from a clock that is not set. Raises ValueError."""
+    time_ns = timestamp * (unit_ns or 1)
+    if not -_INT64 <= time_ns < _INT64:
+        raise ValueError(f"the timestamp {timestamp} is not in the years 1677 to 2262: check `precision`")
+    if not 0 <= time_ns < _YEAR_NS:
+        return time_ns
+    if unit_ns is None and (per_second := units_per_second(timestamp)):
+        return timestamp * 10**9 // per_second
+    # An unset clock counts from 1970 again after each restart, so its time can neither order points nor identify them.
+    return None
 
 
 def _unescaped(escape: re.Match[str]) -> str:

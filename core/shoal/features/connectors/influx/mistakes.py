@@ -1,9 +1,9 @@
-"""Notices senders' mistakes that no response reveals: databases that share a stream, and times in 1970."""
+"""Notices senders' mistakes that no response reveals: databases that name no store, or share a stream."""
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Container, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import Final, TypeVar
 
 from shoal.base.findings import Finding
@@ -12,18 +12,14 @@ from shoal.config import DEFAULT_STORE, valid_store_name
 REMEMBERED_STREAMS: Final = 10_000
 """For how many of the most recently written streams the database is remembered."""
 REPORTED_STREAMS: Final = 1_000
-"""For how many streams each kind of mistake is remembered."""
+"""For how many streams a mistake is remembered."""
 REPORTED_MS: Final = 3_600_000
 """How long a mistake is reported after it last happened, unless it is seen to be corrected."""
-REMEDY_FOR_1970: Final = (
-    "Check the sender's clock, and send `precision=s`, `ms` or `us` unless its timestamps are nanoseconds"
-)
 _DATABASES: Final = 5
 _UNKNOWN_NAMES: Final = 100
 _NAME_CHARACTERS: Final = 200
 
 T = TypeVar("T")
-K = TypeVar("K")
 
 
 class Mistakes:
@@ -34,7 +30,6 @@ class Mistakes:
         """The database of each stream's last write. Only the default store takes points of other databases."""
         self._mixed: OrderedDict[str, OrderedDict[str, int]] = OrderedDict()
         """For each stream and database, when a write last switched the stream to or from that database."""
-        self._dated_1970: OrderedDict[tuple[str, str], int] = OrderedDict()
         self._unknown: set[str] = set()
 
     def note_unknown(self, database: str) -> str | None:
@@ -71,18 +66,8 @@ class Mistakes:
                 mixed = stream_id, before
         return None if mixed is None else str(_describe_mixed([mixed[0]], {mixed[1], database}))
 
-    def note_times(
-        self, store: str, stream_ids: Iterable[str], dated_1970: Collection[str], now_ms: int
-    ) -> None:
-        """Note a write to some streams, of which those in `dated_1970` got a point with such a date."""
-        for stream_id in stream_ids if dated_1970 or self._dated_1970 else ():
-            if stream_id in dated_1970:
-                _remember(self._dated_1970, (store, stream_id), now_ms, REPORTED_STREAMS)
-            else:
-                self._dated_1970.pop((store, stream_id), None)
-
     def findings(self, allows: Callable[[str], bool], stores: Container[str], now_ms: int) -> list[Finding]:
-        """Describe the current mistakes in the streams that a token `allows`, each kind once and with its remedy."""
+        """Describe the mixed streams that a token `allows`, in one finding with its remedy."""
         mixed: dict[str, set[str]] = {}
         for stream_id, switches in self._mixed.items():
             names = {
@@ -92,19 +77,10 @@ class Mistakes:
             }
             if len(names) > 1 and allows(stream_id):
                 mixed[stream_id] = names
-        dated = sorted(
-            stream_id
-            for (store, stream_id), at_ms in self._dated_1970.items()
-            if _is_recent(at_ms, now_ms) and store in stores and allows(stream_id)
-        )
-        found = [_describe_mixed(sorted(mixed), mixed[min(mixed)])] if mixed else []
-        if dated:
-            what = f"points in line protocol are dated 1970 in {_streams(dated)}"
-            found.append(Finding("line-protocol", "warning", what, REMEDY_FOR_1970, "dated-1970"))
-        return found
+        return [_describe_mixed(sorted(mixed), mixed[min(mixed)])] if mixed else []
 
 
-def _remember(recent: OrderedDict[K, T], key: K, value: T, most: int) -> None:
+def _remember(recent: OrderedDict[str, T], key: str, value: T, most: int) -> None:
     recent[key] = value
     recent.move_to_end(key)
     if len(recent) > most:

@@ -25,6 +25,10 @@ def _errors(*fields: str) -> dict[str, Any]:
     return {str(status): _json(code, *fields) for status, code in {**CODES, 503: "unavailable"}.items()}
 
 
+_PRECISION: Final = (
+    "The unit of the timestamps. Without it, they are nanoseconds, but one that would lie in 1970 takes the unit that "
+    "its size shows. A point that is still dated 1970 gets its arrival time."
+)
 _PASSWORD: Final = _parameter(
     "p", "A shoal token. The header `Authorization` may carry it instead, as `Token`, `Bearer` or `Basic`."
 )
@@ -35,7 +39,7 @@ def _write(version: int, store: str, *error_fields: str) -> dict[str, Any]:
         "summary": f"Store points, as InfluxDB {version} does",
         "parameters": [
             _parameter(store, "The store. If no store has this name, the points go to `main`."),
-            _parameter("precision", "The unit of the timestamps.", enum=[*PRECISIONS], default="ns"),
+            _parameter("precision", _PRECISION, enum=[*PRECISIONS]),
             _PASSWORD,
         ],
         "requestBody": {

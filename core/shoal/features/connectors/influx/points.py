@@ -18,11 +18,10 @@ from shoal.model.machine.commands import TimedEvent
 from shoal.types import Limits
 
 Line = tuple[int, TimedEvent, int | None]
-"""The offset of a line in the request, its event, and its timestamp in nanoseconds."""
+"""The offset of a line in the request, its event, and its time in nanoseconds, if known."""
 Lines = dict[bytes, Line]
 """The lines of one stream by event id. A repeated point has the place of its first line and the offset of its last."""
 
-_YEAR_NS: Final = 365 * 86_400 * 10**9
 _SHOWN: Final = 10
 _PART_BYTES: Final = 2 * 1024 * 1024
 _EVENT_OVERHEAD: Final = 64
@@ -65,7 +64,7 @@ class Points:
     The text is parsed in parts, because parsed events take far more memory than the text.
     """
 
-    def __init__(self, text: str, unit_ns: int, limits: Limits, access: Access, ids: EventIds) -> None:
+    def __init__(self, text: str, unit_ns: int | None, limits: Limits, access: Access, ids: EventIds) -> None:
         self._text = text
         self._unit_ns = unit_ns
         self._limits = limits
@@ -74,8 +73,6 @@ class Points:
         self._shown: list[tuple[int, str]] = []
         """The offset and the cause of the first `_SHOWN` refused lines, in the order of the text."""
         self._lines = self._forbidden = self._refused = 0
-        self.dated_1970: set[str] = set()
-        """The streams with a point dated 1970 in the latest part. That usually means that `precision` is wrong."""
         self.repeating: set[str] = set()
         """The streams that have the same point more than once in the latest part."""
 
@@ -103,7 +100,6 @@ class Points:
                 part = {}
                 known = {}
                 size = 0
-                self.dated_1970 = set()
                 self.repeating = set()
             self._lines += 1
             if isinstance(point, str):
@@ -127,7 +123,6 @@ class Points:
                 yield part
                 part = {}
                 size = needed
-                self.dated_1970 = set()
                 self.repeating = set()
             if time_ns is None:
                 event_id = self._ids.take(1)[0]
@@ -135,8 +130,6 @@ class Points:
             else:
                 event_id = point_id(encoded, time_ns, data)
                 time_us = time_ns // 1000
-                if 0 <= time_ns < _YEAR_NS:
-                    self.dated_1970.add(stream_id)
             # The second argument marks the id as the sender's own, because a retry would have the same one.
             event = TimedEvent(
                 event_id, time_ns is not None, event_type, data, None, metadata, None, None, time_us
