@@ -122,6 +122,33 @@ async def test_an_unusable_item_is_reported_although_others_lack_their_time(site
         assert "no text or number for data.*.id" in (await problems(connector))["gw"]
 
 
+@pytest.mark.parametrize(
+    ("path", "without", "with_list"),
+    [
+        ("values", {"vals": [{"id": 1}]}, {"values": []}),
+        ("d.tags", {"d": {"tag": [{"id": 1}]}}, {"d": {"tags": [{"id": 1}]}}),
+        ("a.*.b", {"a": [{"c": [{"id": 1}]}]}, {"a": [{}, {"b": [{"id": 1}]}]}),
+        ("a.*.b.*.c", {"a": [{"b": [{"c": {"id": 1}}]}]}, {"a": [{"b": [{"c": []}]}]}),
+    ],
+)
+async def test_a_list_is_reported_for_the_topics_that_have_never_had_it(site, path, without, with_list):
+    async with site.running("t/#", stream_template=f"lab/{{data.{path}.*.id}}", split=True) as connector:
+        await site.publish("t/late", *map(json.dumps, (without, with_list, without)))
+        await site.publish("t/never", json.dumps(without))
+        await eventually(lambda: problems(connector), lambda shown: "t/never" in shown)
+        [(topic, warning)] = (await problems(connector)).items()
+    assert (topic, f"no message had the list {path}: correct" in warning) == ("t/never", True)
+
+
+async def test_a_missing_list_is_reported_before_its_time_and_until_the_path_is_corrected(site):
+    mistyped = {"stream_template": "lab/{data.vals.*.id}", "time_field": "vals.*.t", "split": True}
+    async with site.running("gw", **mistyped):
+        await site.publish("gw", '{"value": 1}')
+        await site.values()
+    assert "no message had the list vals" in (await problems(site.input("gw", **mistyped)))["gw"]
+    assert await problems(site.input("gw", **SPLIT)) == {}
+
+
 async def test_the_streams_of_items_are_behind_their_input(site):
     async with leading(site) as leader:
         await leader.add("home", "gw", stream_template="{name}/tag-{data.*.id}")

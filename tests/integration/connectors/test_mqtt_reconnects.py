@@ -179,7 +179,7 @@ async def test_a_time_field_is_reported_for_the_topics_that_never_have_it(site):
         await site.publish("b", "4")
         await site.values()
         await site.values()
-    shown = await problems(site.input("a"))
+    shown = await problems(site.input("a", time_field="t"))
     assert "a" not in shown
     assert "no message had the field t" in shown["b"]
 

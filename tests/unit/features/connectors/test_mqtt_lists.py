@@ -158,7 +158,6 @@ def test_bytes_stay_whole():
     [
         ({"values": [{"id": 1}] * 2_001}, {}, "more than 2,000 items"),
         ({"values": {"id": 1}}, {}, "values is an object"),
-        ({"vals": [{"id": 1}]}, {}, "no list values, but a list vals"),
         ({"n": json.loads("[" * 63 + "]" * 63), "values": [{"id": 1}]}, {}, "nested too deeply"),
         ({"n": "x" * 60, "values": [1]}, {"limits": Limits(event_bytes=100)}, "more than 100 bytes"),
     ],

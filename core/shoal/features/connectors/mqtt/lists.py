@@ -27,7 +27,7 @@ ENVELOPE: Final = "mqtt"
 _BARE: Final = "value"
 _NOTHING: Final = msgspec.UNSET
 # A float would lose the digits beyond its precision, so each stays the text that was sent.
-_decode = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
+decode_message: Final = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
 
 Lists = tuple[FieldPath, ...]
 """The path of a list in the message, then that of a list in each of its items, and so on."""
@@ -75,40 +75,34 @@ def lists_of(fields: Mapping[str, list[Field]]) -> Lists:
             shorter, longest = sorted((longest, field.lists), key=len)
             if longest[: len(shorter)] != shorter:
                 raise InvalidRequest(
-                    f"an input can split only one list and the lists within it, but {_named(shorter)} and "
-                    f"{_named(longest)} are different lists: use one of them, or an input for each",
+                    f"an input can split only one list and the lists within it, but {name_of(shorter)} and "
+                    f"{name_of(longest)} are different lists: use one of them, or an input for each",
                     pointer=pointer,
                 )
     return longest
 
 
-def items_of(data: bytes, lists: Lists, limits: Limits) -> Iterator[Item]:
-    """Yield the items of a message, which is a JSON object, or none if it has no such list, or an empty one.
+def has_innermost(level: Any, lists: Lists) -> bool:
+    """Return whether a message or an item has the last of `lists`, even an empty one, in any item of the others."""
+    found = value_at(level, lists[0])
+    return type(found) is list and (len(lists) == 1 or any(has_innermost(item, lists[1:]) for item in found))
+
+
+def items_of(message: dict[str, Any], lists: Lists, limits: Limits) -> Iterator[Item]:
+    """Yield the items of a result of `decode_message`, or none if it has no such list, or an empty one.
 
     An item that lacks its inner list is yielded itself. Raises InvalidRequest if the message cannot be split.
     """
-    message = _decode(data)
-    _check_list(message, lists[0])
+    if type(value_at(message, lists[0])) is dict:
+        raise InvalidRequest(
+            f"{name_of(lists[:1])} is an object, and {EACH_ITEM} stands for the items of a list"
+        )
     for count, item in enumerate(_items((message,), lists, limits)):
         if count == MAX_ITEMS:
             raise InvalidRequest(
                 f"it has more than {MAX_ITEMS:,} items: let the sender put fewer into a message"
             )
         yield item
-
-
-def _check_list(message: dict[str, Any], path: FieldPath) -> None:
-    """Raise InvalidRequest if `path` seems mistaken. A message without any list, such as a heartbeat, is in order."""
-    found = value_at(message, path)
-    if type(found) is dict:
-        raise InvalidRequest(f"{'.'.join(path)} is an object, and {EACH_ITEM} stands for the items of a list")
-    if found is None:
-        for key, value in message.items():
-            if key != path[0] and type(value) is list and value and type(value[0]) is dict:
-                raise InvalidRequest(
-                    f"it has no list {'.'.join(path)}, but a list {key[:64]}: correct the input's paths, or give "
-                    f"this topic an input without {EACH_ITEM}"
-                )
 
 
 def _items(levels: Levels, lists: Lists, limits: Limits) -> Iterator[Item]:
@@ -171,5 +165,6 @@ def _to_items(lists: Lists) -> FieldPath:
     return tuple(step for path in lists for step in (*path, EACH_ITEM))
 
 
-def _named(lists: Lists) -> str:
-    return ".".join(_to_items(lists))
+def name_of(lists: Lists) -> str:
+    """Return the path of the innermost list, such as `updates.*.values`."""
+    return ".".join(_to_items(lists)[:-1])

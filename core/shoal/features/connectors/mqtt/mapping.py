@@ -14,8 +14,18 @@ from msgspec.structs import replace
 
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest
-from shoal.features.connectors.definitions import InputDefinition
-from shoal.features.connectors.mqtt.lists import Levels, field_of, items_of, lists_of, path_in_message
+from shoal.features.connectors.definitions import EACH_ITEM, InputDefinition
+from shoal.features.connectors.mqtt.lists import (
+    Item,
+    Levels,
+    decode_message,
+    field_of,
+    has_innermost,
+    items_of,
+    lists_of,
+    name_of,
+    path_in_message,
+)
 from shoal.features.connectors.mqtt.packets import Message
 from shoal.features.connectors.mqtt.payloads import data_of, fallback_of, time_of
 from shoal.features.connectors.mqtt.templates import Template
@@ -27,6 +37,9 @@ from shoal.model.series.series import FieldPath, field_name
 from shoal.outbound.marked_ids import marked_id
 from shoal.store.common.zones import parse_zone
 from shoal.types import Limits
+
+NEVER_HAD: Final = "because no message had the"
+"""A part of each warning about a list or a time field that a topic has never had."""
 
 _BY_TOPIC: Final = "{name}/{topic}"
 _DEFAULT_TYPE: Final = "message"
@@ -50,11 +63,13 @@ class Mapped(NamedTuple):
 class Converted(NamedTuple):
     """A message as one event, by which its repeats are recognised, and the `events` to store for it.
 
-    Those are its items if it `is_split`, and otherwise only the whole.
+    Those are its items if it `is_split`, and otherwise only the whole. `has_list` says that the message has the
+    innermost list that the input names, even if it was not split.
     """
 
     whole: Mapped
     events: list[Mapped]
+    has_list: bool = False
 
     @property
     def is_split(self) -> bool:
@@ -133,9 +148,14 @@ class Mapping:
             }
         )
         self._zone = parse_zone(definition.time_zone, "/time_zone") if definition.time_zone else None
+        self.has_time_field = self._time is not None
         self.no_time_field = (
-            f"stored with the time of arrival, because no message had the field {definition.time_field}: "
+            f"stored with the time of arrival, {NEVER_HAD} field {definition.time_field}: "
             "correct the input's time field, or give this topic an input without one"
+        )
+        self.no_list = (
+            f"stored unsplit, {NEVER_HAD} list {name_of(self.lists)}: correct the input's paths, "
+            f"or give this topic an input without {EACH_ITEM}"
         )
         self.max_bytes = min(definition.max_message_bytes, limits.event_bytes)
         self._cached_names = lru_cache(maxsize=1024)(self._names)
@@ -170,20 +190,28 @@ class Mapping:
         """Return the events to store for a message, given the result of `event_of`."""
         if not self.lists or whole.event.content_type is not None:
             return Converted(whole, [whole])
+        decoded = decode_message(whole.event.data)
+        items = items_of(decoded, self.lists, self._limits)
         try:
-            return Converted(whole, [*self._of_items(message, whole.event, new_id, now_us)] or [whole])
+            events = [*self._of_items(message, whole.event, items, new_id, now_us)] or [whole]
         except InvalidRequest as error:
-            return Converted(whole, [whole._replace(warning=f"stored whole, because {error.detail}")])
+            events = [whole._replace(warning=f"stored whole, because {error.detail}")]
+        return Converted(whole, events, has_innermost(decoded, self.lists))
 
     def _of_items(
-        self, message: Message, whole: TimedEvent, new_id: Callable[[], bytes], now_us: int
+        self,
+        message: Message,
+        whole: TimedEvent,
+        items: Iterator[Item],
+        new_id: Callable[[], bytes],
+        now_us: int,
     ) -> Iterator[Mapped]:
         """Yield the event of each item. Raises InvalidRequest if they exceed a limit."""
         stream_id, event_type = self._names_by_topic(message.topic.decode())
         # Each item repeats the envelope, so a small message could otherwise fill the memory and the log's entry.
         most_bytes = self._limits.body_bytes // 4
         total_bytes = 0
-        for levels, data in items_of(whole.data, self.lists, self._limits):
+        for levels, data in items:
             event = replace(whole, event_id=new_id(), event_type=event_type, data=data, occurred_us=None)
             mapped = self._completed(Mapped(stream_id, event, None), message, levels, now_us)
             total_bytes += _size_bytes(mapped)
@@ -216,8 +244,6 @@ class Mapping:
                 event = replace(event, occurred_us=time_of(time, self._zone, now_us))
             except ValueError as error:
                 warning = f"stored with the time of arrival, because {error}"
-        elif self._time:
-            warning = warning or self.no_time_field
         if self._type.fields:
             try:
                 if event_type := self._type.fill_from(message.topic.decode(), levels, is_required=is_item):

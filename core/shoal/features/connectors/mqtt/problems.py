@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 import msgspec
@@ -106,6 +106,11 @@ class Problems:
         if self._refusals and (refusal := self._refusal(topic, how)) in self._refusals:
             self._refusals = [each for each in self._refusals if each != refusal]
             self._unsaved = True
+
+    def withdraw_all(self, words: str, *, but: Iterable[str]) -> None:
+        """Remove the warnings that contain `words` from all topics, except for the warnings in `but`."""
+        kept = {*map(self._context.activity.safe, but)}
+        self._refusals = [each for each in self._refusals if words not in each.reason or each.reason in kept]
 
     def lose_session(self, reason: str) -> None:
         """Record that the broker no longer has the input's session."""
