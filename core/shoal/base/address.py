@@ -1,9 +1,12 @@
-"""Parses and formats `HOST:PORT` addresses, and recognises loopback hosts."""
+"""Parses and formats `HOST:PORT` addresses, and recognises loopback hosts and local names."""
 
 from __future__ import annotations
 
 import ipaddress
 import re
+from typing import Final
+
+_LOCAL_DOMAINS: Final = (".local", ".localhost", ".localdomain", ".lan", ".home", ".home.arpa", ".internal")
 
 
 def split_address(text: str) -> tuple[str, int]:
@@ -28,3 +31,8 @@ def is_loopback(host: str) -> bool:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
         return host == "localhost"
+
+
+def is_local_name(name: str) -> bool:
+    """Whether public DNS cannot have a host of this name."""
+    return "." not in name or name.lower().endswith(_LOCAL_DOMAINS)

@@ -14,6 +14,7 @@ from typing import Final, Protocol
 
 import msgspec
 
+from shoal.base.address import is_local_name
 from shoal.base.clock import Clock
 from shoal.base.futures import cancel_and_wait
 from shoal.base.transports import abort
@@ -56,7 +57,6 @@ FAILED_PER_HOST_MAX: Final = 5
 HOSTS_MAX: Final = 1024
 """For how many hosts the failures are counted. Further hosts are refused for the rest of the minute."""
 _BUFFER_BYTES: Final = 16 * 1024
-_LOCAL_DOMAINS: Final = (".local", ".localhost", ".localdomain", ".lan", ".home", ".home.arpa", ".internal")
 
 _log: Final = logging.getLogger("shoal.enrolment")
 
@@ -259,7 +259,7 @@ def _is_local(host: str) -> bool:
     with suppress(ValueError):
         ip_address(host)
         return True
-    return "." not in host or host.lower().endswith(_LOCAL_DOMAINS)
+    return is_local_name(host)
 
 
 _TAKEN: Final = (
