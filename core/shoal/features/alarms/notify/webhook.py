@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import ssl
 import time
 from collections.abc import Mapping
@@ -18,7 +19,8 @@ import msgspec
 from shoal.base.silence import moved, unless_silent
 from shoal.features.alarms.notify.chat_services import Post, compose, is_unified_push
 from shoal.features.alarms.notify.outcome import Delivery, Outcome
-from shoal.outbound.attempt import Attempt, ExchangeFailed, verifying_context
+from shoal.outbound.attempt import Attempt, ExchangeFailed, reason_for, verifying_context
+from shoal.outbound.proxies import Proxy, proxy_for
 from shoal.types import JSON
 
 RETRY_AFTER_MAX_S: Final = 3600.0
@@ -36,17 +38,30 @@ _HINTS: Final = {
     413: "the notification is too large",
     429: "the server's rate limit was reached",
 }
+_RELAY_FAILURES: Final = {403, 407, 502, 503, 504}
+"""The statuses with which a proxy says that it has not passed a request on."""
+_PROXY_HINTS: Final = {
+    403: "check that the proxy allows the target's host and port",
+    407: "check the user and password in that variable",
+}
+_CHECK_PROXY: Final = "check that the proxy can reach the target, or add the target's host to NO_PROXY"
 
 
 def transmit(url: str, delivery: Delivery | None, attempt: Attempt) -> Outcome:
-    """Post a notification once, or GET a heartbeat's URL for None. Raises ExchangeFailed, OSError."""
-    tls = verifying_context() if url.lower().startswith("https:") else None
-    # This function is called in a worker thread, so the request needs its own event loop.
-    return asyncio.run(_request(url, delivery, attempt, tls))
+    """Post a notification once, or GET a heartbeat's URL for None. Raises ExchangeFailed."""
+    proxy = proxy_for(url, os.environ)
+    tls = verifying_context() if url.lower().startswith("https:") or (proxy and proxy.server.tls) else None
+    try:
+        # This function is called in a worker thread, so the request needs its own event loop.
+        outcome = asyncio.run(_request(url, delivery, attempt, tls, proxy))
+    except (ExchangeFailed, OSError, aiohttp.ClientError) as error:
+        outcome = Outcome("failed", reason_for(error))
+    # Often nothing shows whether the proxy or the server has failed, so every error names the proxy.
+    return outcome._replace(error=f"through {proxy}: {outcome.error}") if proxy and outcome.error else outcome
 
 
 async def _request(
-    url: str, delivery: Delivery | None, attempt: Attempt, tls: ssl.SSLContext | None
+    url: str, delivery: Delivery | None, attempt: Attempt, tls: ssl.SSLContext | None, proxy: Proxy | None
 ) -> Outcome:
     method = "GET"
     sent = Post(url, {}, hint="check the URL")
@@ -58,6 +73,11 @@ async def _request(
         sent = compose(url, delivery.notification, delivery.when)
         headers |= {"Content-Type": JSON, "Idempotency-Key": delivery.notification.id, **sent.headers}
         body = msgspec.json.encode(sent.body)
+    login = _login_of(proxy)
+    # Without a tunnel, the proxy reads the request itself, and may respond in the server's place, even from its cache.
+    is_relayed = proxy is not None and not url.lower().startswith("https:")
+    if is_relayed:
+        headers |= {"Cache-Control": "no-cache", **login}
     # A notification is a few packets, so its time goes into round trips: first to connect, and then for the response.
     steps = aiohttp.TraceConfig()
     steps.on_connection_create_end.append(_connected)
@@ -67,9 +87,20 @@ async def _request(
             unless_silent(attempt.left_s()),
             aiohttp.ClientSession(auto_decompress=False, cookie_jar=jar, trace_configs=[steps]) as session,
             session.request(
-                method, sent.url, data=body, headers=headers, ssl=tls or True, allow_redirects=False
+                method,
+                sent.url,
+                data=body,
+                headers=headers,
+                ssl=tls or True,
+                allow_redirects=False,
+                proxy=proxy and proxy.url,
+                proxy_headers=login,
             ) as response,
         ):
+            if is_relayed and response.status in _RELAY_FAILURES:
+                hint = _PROXY_HINTS.get(response.status, _CHECK_PROXY)
+                error_text = f"the proxy or the server responded with {response.status}: {hint}"
+                return Outcome("failed", error_text, retry_after_s(response.headers, time.time()))
             if delivery is None and await response.content.read(len(_UNKNOWN_CHECK)) == _UNKNOWN_CHECK:
                 return Outcome("failed", "the server has no such check: copy its URL again")
             # ntfy is a push service for phones, which can run on any host. Once a response reveals it, the sender
@@ -77,10 +108,18 @@ async def _request(
             # instead, which needs them one by one.
             is_ntfy = not is_unified_push(url) and await _is_from_ntfy(response)
             return _outcome(sent, response.status, response.headers)._replace(is_ntfy=is_ntfy)
-    except aiohttp.ClientConnectorCertificateError as error:
-        raise error.certificate_error from None
     except aiohttp.ClientConnectorError as error:
-        raise error.os_error from None
+        reason = reason_for(
+            error.certificate_error
+            if isinstance(error, aiohttp.ClientConnectorCertificateError)
+            else error.os_error
+        )
+        if proxy and (error.host, error.port) == (proxy.server.host, proxy.server.port):
+            reason = f"cannot connect to the proxy: {reason}; check that variable"
+        raise ExchangeFailed(reason) from None
+    except aiohttp.ClientHttpProxyError as error:
+        hint = _PROXY_HINTS.get(error.status, _CHECK_PROXY)
+        raise ExchangeFailed(f"the proxy responded with {error.status}: {hint}") from None
     except aiohttp.ServerDisconnectedError:
         raise ExchangeFailed("the server closed the connection: check the scheme and the port") from None
     except UnicodeEncodeError:
@@ -91,6 +130,13 @@ async def _request(
         raise ExchangeFailed(
             "the server's response is not valid HTTP: check the scheme and the port"
         ) from None
+
+
+def _login_of(proxy: Proxy | None) -> dict[str, str]:
+    """Return the header with a proxy's login. In the proxy's URL, aiohttp would copy the login into its errors."""
+    if proxy is None or not (proxy.server.user or proxy.server.password):
+        return {}
+    return {"Proxy-Authorization": aiohttp.encode_basic_auth(proxy.server.user, proxy.server.password)}
 
 
 async def _connected(*_: object) -> None:
