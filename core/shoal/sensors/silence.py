@@ -10,7 +10,7 @@ from shoal.model.series.outages import MISSED_PACKETS, MISSED_READINGS, SHORTEST
 from shoal.sensors.latest.fields import LatestField
 
 # This is a day with an hour to spare.
-_DAILY_US: Final = 25 * 3_600_000_000
+DAILY_US: Final = 25 * 3_600_000_000
 
 
 def silence(field: LatestField, heard_us: int, *, reports_daily: bool) -> tuple[int, int] | tuple[None, None]:
@@ -24,7 +24,7 @@ def silence(field: LatestField, heard_us: int, *, reports_daily: bool) -> tuple[
     if field.regular:
         pause_us = max(SHORTEST_US, missed_us)
         return pause_us, field.epoch_us + pause_us
-    pause_us = max(_DAILY_US, missed_us)
+    pause_us = max(DAILY_US, missed_us)
     # The sensor now sends something that is no reading, such as `null`, so its former value no longer holds.
     if field.unusable_since_us is not UNSET:
         return pause_us, field.unusable_since_us + SHORTEST_US

@@ -87,13 +87,13 @@ async def test_readings_that_all_lie_in_the_past_are_evaluated_in_their_order(no
     assert await node.after() == [FIRING]
 
 
-@pytest.mark.parametrize(("minutes", "expected"), [(9, []), (10, [FIRING, OVER])])
-async def test_a_spike_in_a_backlog_fires_if_it_lasted_long_enough(node, minutes, expected):
+@pytest.mark.parametrize(("minutes", "expected"), [(9, []), (10, ["past"])])
+async def test_a_spike_in_a_backlog_is_told_if_it_lasted_long_enough(node, minutes, expected):
     await node.set(HOT, for_s=600)
     await node.add("oven", 40, ago_s=HOUR)
     assert await node.after(1) == []
     await node.add("oven", 20, ago_s=HOUR + 1 - 60 * minutes)
-    assert await node.after(5) == expected
+    assert [each.partition(":")[0] for each in await node.after(5)] == expected
 
 
 async def test_the_wait_counts_from_when_a_late_reading_happened(node):
@@ -406,7 +406,7 @@ async def test_a_value_and_its_wait_are_found_behind_unrelated_events(node, stre
     ("readings", "expected"),
     [
         ([(40, 1800), (20, 60), (20, 1790)], []),
-        ([(20, 60), (40, 1000), (40, 1800), (20, 1900)], [FIRING, OVER]),
+        ([(20, 60), (40, 1000), (40, 1800), (20, 1900)], ["past"]),
     ],
 )
 @pytest.mark.parametrize("one_append", [True, False])
@@ -420,7 +420,7 @@ async def test_a_backlog_is_evaluated_in_the_order_of_its_times(
     for batch in [events] if one_append else [[event] for event in events]:
         await node.store.streams.append("oven", ANY_VERSION, batch)
         node.clock.advance(10)
-    assert await node.after(5) == expected
+    assert [each.partition(":")[0] for each in await node.after(5)] == expected
 
 
 @pytest.mark.parametrize("no_number", ["unavailable", None])

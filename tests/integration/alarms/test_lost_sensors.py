@@ -9,6 +9,7 @@ import pytest
 
 from shoal.base.findings import Finding
 from shoal.features.alarms import value_probe
+from shoal.features.alarms.rules import MuteRule
 from shoal.model.descriptions.overrides import OverrideChange
 from shoal.testing.clock import FakeClock
 from tests.support.fixtures.alarms import GOOD, HOT, report, stepped, surveyed, with_inputs
@@ -231,3 +232,58 @@ async def test_a_probe_that_fails_now_and_then_is_not_lost(node):
     for value in (-127, 20) * 15:
         await node.add("probe", value)
         assert "probe" not in await lost(node, 60)
+
+
+PHONE, RELAY = "http://127.0.0.1/phone", "http://127.0.0.1/relay"
+
+
+async def heard_by_targets(node, after_s):
+    """Let time pass, and return the URL and the state of each notification that the alarms have queued."""
+    node.clock.advance(after_s * 1_000)
+    heard = []
+    for alarm in node.alarms._alarms.values():
+        await alarm._evaluate()
+        if alarm._sensors:
+            await alarm._sensors.survey()
+            await alarm._evaluate()
+        for target, url in enumerate(alarm.state.targets):
+            for notice in alarm.state.waiting_for(target):
+                heard.append((url, notice.state))
+                alarm.state.delivered(target, notice)
+        assert alarm.state.outbox == []
+    await node.alarms.save()
+    return sorted(heard)
+
+
+async def test_each_target_hears_once_of_a_sensor_that_has_been_lost_for_five_minutes(tmp_path):
+    clock = FakeClock()
+    async with stepped(tmp_path, clock) as node:
+        await report(node, "oven")
+        await node.set(HOT, notify=[PHONE])
+        await node.set(HOT | {"above": 50}, name="b", notify=[RELAY, PHONE])
+        assert await heard_by_targets(node, 211) + await heard_by_targets(node, 290) == []
+        assert await heard_by_targets(node, 10) == [(PHONE, "lost"), (RELAY, "lost")]
+    async with stepped(tmp_path, clock) as node:
+        assert await heard_by_targets(node, 0) + await heard_by_targets(node, 3_600) == []
+        await report(node, "oven", [{"celsius": 20 + at} for at in range(6)])
+        assert await heard_by_targets(node, 1) + await heard_by_targets(node, 600) == []
+        assert await heard_by_targets(node, 10) == [(PHONE, "lost"), (RELAY, "lost")]
+
+
+@pytest.mark.parametrize(("warnings", "told"), [(True, [RELAY]), (False, [PHONE, RELAY])])
+async def test_a_target_that_a_problem_alarm_tells_is_spared(tmp_path, warnings, told):
+    async with stepped(tmp_path, FakeClock()) as node:
+        await report(node, "oven")
+        await node.set(HOT, notify=[PHONE, RELAY])
+        await node.set({"kind": "problem", "warnings": warnings}, name="trouble", notify=[PHONE])
+        await heard_by_targets(node, 600)
+        assert await heard_by_targets(node, 10) == [(url, "lost") for url in told]
+
+
+async def test_a_mute_puts_off_the_message_about_a_loss(tmp_path):
+    async with stepped(tmp_path, FakeClock()) as node:
+        await report(node, "oven")
+        await node.set(HOT, notify=[PHONE])
+        await node.alarms.mute("a", MuteRule(3_600_000, "oven"))
+        assert await heard_by_targets(node, 600) + await heard_by_targets(node, 600) == []
+        assert await heard_by_targets(node, 3_000) == [(PHONE, "lost")]

@@ -101,7 +101,7 @@ async def test_a_chosen_sensor_and_one_whose_successor_is_not_watched_keep_firin
     await change(node, "oven", hidden=hidden)
     await announce(node, StreamDescription("stove", continues="oven"))
     await node.add("stove", 20)
-    assert await told(node, 600) == []
+    assert [each.partition(":")[0] for each in await told(node, 600)] == ["lost"] * (condition is HOT)
     assert len(node.alarms.get("a").view().firing) == 1
 
 
@@ -161,6 +161,6 @@ async def test_a_device_that_has_taken_a_former_name_is_not_retired(node, condit
     for _ in range(6):
         await node.add("stove", 20)
         found += await told(node, 100)
-    assert [each.partition(":")[0] for each in found] == ["firing"]
+    assert [each.partition(":")[0] for each in found] == ["firing"] + ["lost"] * (condition is HOT)
     await change(node, "stove", continues="oven")
     assert await told(node) == ["over: oven is continued by stove, which this alarm watches"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from shoal.features.alarms import watched_sensors
+from shoal.features.alarms.sensors import watched_sensors
 from shoal.model.descriptions.overrides import OverrideChange
 from shoal.model.descriptions.types import FieldDescription, StreamDescription
 from shoal.testing.clock import FakeClock

@@ -8,8 +8,8 @@ such as a stream, goes through these states:
 3. The incident ends when the condition has been false for one of `RESOLVE_DELAYS_MS`. A subject that fires again gets
    the next longer delay, so it is remembered until the condition has been false for `FIRINGS_RESET_MS`.
 
-A stream with several detectors has one *part* for each, which goes through these states by itself. Each part is told
-when it begins to fire, but the stream has one incident, which ends with its last part.
+A stream with several detectors or sensors has one *part* for each, which goes through these states by itself. Each part
+is told when it begins to fire, but the stream has one incident, which ends with its last part.
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ MAX_FIRING: Final = 100
 Further subjects share one combined notification until the number drops below this limit.
 """
 MAX_SUBJECTS: Final = 10_000
+MAX_FIRING_PARTS: Final = 1_000
+"""The maximum number of parts that fire at a time in all subjects. Further ones count as overflow."""
 RESOLVE_DELAYS_MS: Final = (0, 60_000, 300_000, 1_800_000)
 """How long an alarm's condition must stay false before the alarm ends.
 
@@ -57,7 +59,9 @@ class Observation(NamedTuple):
 
     If the check is based on an event, `age_ms` is the event's age at the time `at_ms`. `held_ms` is how long the
     condition had been true before that event. `remedy` is the end of `message` that says what to do. `part` names a
-    detector, and is empty for what the alarm itself names.
+    detector or a sensor, and is empty for what the alarm itself names.
+
+    Before `decides_ms`, the observation neither begins nor ends an incident, because more readings may follow.
     """
 
     subject: str
@@ -69,6 +73,21 @@ class Observation(NamedTuple):
     age_ms: int = 0
     remedy: str = ""
     part: str = ""
+    decides_ms: int = 0
+
+    @property
+    def is_tentative(self) -> bool:
+        """Whether the evaluator had to wait when this observation was made."""
+        return self.decides_ms > self.at_ms
+
+
+class Departure(NamedTuple):
+    """A part that has stopped reporting while it met the condition. `was_last` says that its incident has ended."""
+
+    subject: str
+    part: str
+    message: str
+    was_last: bool
 
 
 @dataclass(slots=True)
@@ -81,6 +100,8 @@ class _Part:
     fired_ms: tuple[int, ...] = ()
     """When the latest incidents of a state began."""
     is_firing: bool = False
+    began_ms: int | None = None
+    """When it last began to fire on this leader."""
 
 
 class Overflow:
@@ -178,7 +199,8 @@ class Evaluator:
         }
         # A saved start of a wait stays here until its part is first observed.
         self._restored = dict(waiting_since_ms or {})
-        self._changes: list[Observation] = []
+        self._changes: list[Observation | Departure] = []
+        self._parts_firing = len(self._parts())
         self.overflow = Overflow(overflow)
 
     @property
@@ -218,6 +240,16 @@ class Evaluator:
         """Return the parts of a subject that are firing."""
         return sorted(each.latest.part for each in self._parts(name) if each.is_firing)
 
+    def is_firing(self, name: str, part: str) -> bool:
+        """Return whether a part of a subject is firing."""
+        found = self._subjects.get(name, {}).get(part)
+        return found is not None and found.is_firing
+
+    def has_begun_since(self, name: str, part: str, since_ms: int) -> bool:
+        """Return whether a part of a subject has begun to fire at or after `since_ms`."""
+        found = self._subjects.get(name, {}).get(part)
+        return found is not None and found.began_ms is not None and found.began_ms >= since_ms
+
     def latest(self, name: str, without: Container[str] = ()) -> Observation | None:
         """Return a subject's last observation, unless this leader has made none. It names all parts that hold."""
         observed = [each for part, each in self.active(name).items() if each.message and part not in without]
@@ -240,7 +272,8 @@ class Evaluator:
             held_ms = (
                 observation.at_ms - part.since_ms if observation.held_ms is None else observation.held_ms
             )
-            self._fire_if_due(part, held_ms)
+            if not observation.is_tentative:
+                self._fire_if_due(part, held_ms, observation.at_ms)
             part.since_ms = observation.at_ms
         part.latest = observation
         if observation.holds:
@@ -248,31 +281,61 @@ class Evaluator:
             # If the rule has no minimum duration (`for_ms`), fire at once. Otherwise wait, because unread events may
             # show that the condition ended too soon.
             if not self._for_ms:
-                self._fire_if_due(part, 0)
+                self._fire_if_due(part, 0, observation.at_ms)
             return
-        if not self.holds(name):
+        if name in self.overflow.subjects and not self.holds(name):
             self.overflow.subjects.pop(name, None)
         if not part.firings:
             # The part has not fired, so there is neither an incident to end nor a count of firings to remember.
             self._drop(part)
-        elif self._of_state:  # the door may open again before the next periodic check
+        elif (
+            self._of_state and not observation.is_tentative
+        ):  # the door may open again before the next periodic check
             self._end_if_due(part, observation.at_ms - part.since_ms)
 
     def forget(self, name: str, message: str) -> list[Observation]:
         """End a subject's incident or wait without delay. Return the last observations that met the condition."""
         self.overflow.subjects.pop(name, None)
+        self._parts_firing -= len(self.firing_parts(name))
         last = [each.latest for each in self._subjects.pop(name, {}).values()]
         if name in self._firing:
             self._firing.remove(name)
             self._changes.append(last[0]._replace(holds=False, message=message))
         return [each for each in last if each.holds]
 
-    def move_wait(self, name: str, held_ms: int, part: str = "") -> None:
+    def end(self, name: str, part: str, message: str) -> None:
+        """End the incident or wait of one part without delay."""
+        if (found := self._subjects.get(name, {}).get(part)) and self._remove(found):
+            self._changes.append(found.latest._replace(holds=False, message=message))
+
+    def lose(self, name: str, part: str, message: str) -> None:
+        """Take a part out of its wait or incident, without an all-clear."""
+        self._changes.append(Departure(name, part, message, self._remove(self._subjects[name][part])))
+
+    def _remove(self, part: _Part) -> bool:
+        """Forget a part, and return whether that ends its subject's incident."""
+        name = part.latest.subject
+        self._drop(part)
+        self._parts_firing -= part.is_firing
+        if not self.holds(name):
+            self.overflow.subjects.pop(name, None)
+        if was_last := part.is_firing and not self.firing_parts(name):
+            self._firing.remove(name)
+        return was_last
+
+    def rename(self, name: str, part: str, new_part: str) -> None:
+        """Let `new_part` continue the wait or incident of `part`."""
+        parts = self._subjects.get(name, {})
+        if part in parts:
+            parts[new_part] = parts.pop(part)
+            parts[new_part].latest = parts[new_part].latest._replace(part=new_part)
+
+    def move_wait(self, name: str, held_ms: int, part: str = "", decides_ms: int = 0) -> None:
         """Correct how long the alarm condition has been true for `name`, after an event arrived out of order."""
         self._restored.pop(key_of(name, part), None)
         found = self._subjects.get(name, {}).get(part)
         if found is not None and found.latest.holds:
-            found.latest = found.latest._replace(held_ms=held_ms)
+            found.latest = found.latest._replace(held_ms=held_ms, decides_ms=decides_ms)
             found.since_ms = found.latest.at_ms - held_ms
 
     def backdate(self, waiting_since_ms: Mapping[str, int], first_check_ms: int) -> None:
@@ -286,7 +349,7 @@ class Evaluator:
                 key = key_of(part.latest.subject, part.latest.part)
                 part.since_ms = min(part.since_ms, waiting_since_ms.get(key, part.since_ms))
 
-    def changes(self, now_ms: int) -> list[Observation]:
+    def changes(self, now_ms: int) -> list[Observation | Departure]:
         """Return an observation for each subject, such as a stream, whose alarm state has changed since the last call.
 
         `holds` is true in the observation if one of its parts has started to fire, and false if the last has stopped.
@@ -301,11 +364,13 @@ class Evaluator:
         for part in self._parts():
             latest = part.latest
             lasted_ms = now_ms - part.since_ms
+            if now_ms < latest.decides_ms:
+                continue
             if latest.holds:
                 # No backlog has followed, so the event's age now counts towards the duration too.
                 if (unchanged_ms := now_ms - latest.at_ms) >= SETTLE_MS:
                     lasted_ms = max(lasted_ms, (latest.held_ms or 0) + latest.age_ms + unchanged_ms)
-                self._fire_if_due(part, lasted_ms)
+                self._fire_if_due(part, lasted_ms, now_ms)
             elif part.is_firing:
                 self._end_if_due(part, lasted_ms)
             elif lasted_ms >= FIRINGS_RESET_MS:
@@ -319,16 +384,19 @@ class Evaluator:
         if not parts:
             del self._subjects[part.latest.subject]
 
-    def _fire_if_due(self, part: _Part, held_ms: int) -> None:
+    def _fire_if_due(self, part: _Part, held_ms: int, now_ms: int) -> None:
         latest = part.latest
-        if not latest.holds or held_ms < self._for_ms or part.is_firing:
+        if not latest.holds or held_ms < self._for_ms or part.is_firing or now_ms < latest.decides_ms:
             return
-        if len(self._firing) >= MAX_FIRING and latest.subject not in self._firing:
+        is_full = len(self._firing) >= MAX_FIRING and latest.subject not in self._firing
+        if is_full or self._parts_firing >= MAX_FIRING_PARTS:
             self.overflow.add(latest.subject)
             return
         self.overflow.subjects.pop(latest.subject, None)
         self._firing.add(latest.subject)
         part.is_firing = True
+        part.began_ms = now_ms
+        self._parts_firing += 1
         part.firings += 1
         if self._of_state:
             recent = [each for each in part.fired_ms if latest.at_ms - each < STATE_WINDOW_MS]
@@ -349,6 +417,7 @@ class Evaluator:
             part.is_firing = False
             self._firing.remove(name)
             self._changes.append(part.latest)
+        self._parts_firing -= not part.is_firing
 
 
 def key_of(subject: str, part: str) -> str:

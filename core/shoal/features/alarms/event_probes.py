@@ -25,6 +25,8 @@ PAGE: Final = 200
 FIRST_PAGE: Final = 4
 REPLAYED_EVENTS: Final = 10_000
 """The maximum number of past events that an alarm reads from the whole store or from one stream."""
+HISTORY_EVENTS: Final = 100_000
+"""The maximum number of events that an alarm reads to judge a backlog. A day with one for each second has fewer."""
 READ_COST: Final = 10
 """The fixed cost of one read from the store. The unit is the cost of decoding one event."""
 
@@ -122,12 +124,35 @@ class EventProbe(Probe[C]):
             # Yield to other tasks, because a read that is served from memory never yields.
             await asyncio.sleep(0)
 
+    async def _read_between(
+        self, stream_id: str, since_us: int, until_us: int, take: Callable[[Event], None]
+    ) -> None:
+        """Pass the evaluated events that happened within these times to `take`, up to `HISTORY_EVENTS` of them."""
+        types = self._selection.types
+        # An event that arrives within `UNDELAYED_US` of its timestamp counts with its time of arrival.
+        since, until = timestamp(since_us - UNDELAYED_US), timestamp(until_us + 1)
+        start = None
+        for _ in range(HISTORY_EVENTS // self._page):
+            async with self._fields.reading:
+                events, start = await self._read_stream(stream_id, start, self._page, since, until)
+                while events:
+                    event = events.pop()
+                    if (
+                        event.position <= self.position
+                        and not event.lost
+                        and (not types or event.event_type in types)
+                    ):
+                        take(event)
+            if start is None:
+                return
+            await asyncio.sleep(0)  # a read that is served from memory never yields
+
     async def _read_stream(
-        self, stream_id: str, start: int | None, count: int, since: str | None
+        self, stream_id: str, start: int | None, count: int, since: str | None, until: str | None = None
     ) -> tuple[list[Event], int | None]:
         try:
             page = await self._store.streams.read_page(
-                stream_id, start, count, "backward", since=since, consistency="local"
+                stream_id, start, count, "backward", since=since, until=until, consistency="local"
             )
         except (StreamNotFound, StreamTombstoned):  # the next poll reports the stream as deleted
             return [], None

@@ -10,15 +10,16 @@ from enum import Enum
 from typing import Any, Final, NamedTuple
 
 from shoal.features.alarms.rules import TEXT_CHARACTERS
-from shoal.features.alarms.sensor_names import ID, names_in
+from shoal.features.alarms.sensors.sensor_names import ID, Names, names_in
 from shoal.model.series.flags import Flag, flag_of
 from shoal.model.series.series import FieldPath, field_path, is_null_at, value_at
 from shoal.types import Event, decode_payload
 
 CACHE_BYTES: Final = 2_000_000
-# These estimate the memory that one cached event needs, and each of its values.
+# These estimate the memory that one cached event needs, each of its values, and each of their names.
 _ENTRY_BYTES: Final = 200
 _VALUE_BYTES: Final = 150
+_NAME_BYTES: Final = 400
 
 
 class Blank(Enum):
@@ -33,11 +34,11 @@ Value = str | float | bool | tuple[()] | Blank | None
 
 
 class Found(NamedTuple):
-    """A field in one event. `flag` marks it as bad, and `names` is a hash of `names_in`."""
+    """A field in one event. `flag` marks it as bad, and `names` is the result of `names_in`, if it has any."""
 
     value: Value
     flag: Flag | None = None
-    names: int | None = None
+    names: Names | None = None
 
 
 _MISSING: Final = Found(None)
@@ -54,12 +55,14 @@ class FieldCache:
         self.reading = asyncio.Lock()
         self._paths: dict[str, FieldPath] = {}
         self._values: OrderedDict[int, dict[str, Found]] = OrderedDict()
+        self._bytes = 0
 
     def watch(self, fields: Iterable[str]) -> None:
         """Set the payload fields that alarms check, and clear the cached values."""
         self._paths = {field: field_path(field, "field") for field in fields}
         self._paths[ID] = field_path(ID, "field")  # it reveals a radio
         self._values.clear()
+        self._bytes = 0
 
     def find(self, event: Event, field: str) -> Found:
         """Return a watched field. Its value is None if the event lacks that field."""
@@ -69,17 +72,21 @@ class FieldCache:
             data = decode_payload(event.data_raw, event.content_type)
             values = {name: found for name, path in self._paths.items() if (found := _find(data, path))}
             self._values[event.position] = values
-            if len(self._values) * (_ENTRY_BYTES + _VALUE_BYTES * len(self._paths)) > CACHE_BYTES:
-                self._values.popitem(last=False)
+            self._bytes += _size(values)
+            while self._bytes > CACHE_BYTES:
+                self._bytes -= _size(self._values.popitem(last=False)[1])
         return values.get(field, _MISSING)
+
+
+def _size(values: dict[str, Found]) -> int:
+    return _ENTRY_BYTES + sum(_VALUE_BYTES + _NAME_BYTES * len(each.names or ()) for each in values.values())
 
 
 def _find(data: Any, path: FieldPath) -> Found | None:
     flag = flag_of(data, path)
     if (value := _value(data, path)) is None:
         return flag and Found(Blank.FLAG, flag)
-    names = names_in(data, path)
-    return Found(value, flag, hash((*names.values(),)) if names else None)
+    return Found(value, flag, names_in(data, path) or None)
 
 
 def _value(data: Any, path: FieldPath) -> Value:

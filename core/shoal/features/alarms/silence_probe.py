@@ -34,8 +34,8 @@ from shoal.features.alarms.evaluation import (
 )
 from shoal.features.alarms.event_probes import EventProbe
 from shoal.features.alarms.probes import Probe, Sources, last_event, uptime_behind
-from shoal.features.alarms.retirement import why_retired
 from shoal.features.alarms.rules import SilentCondition
+from shoal.features.alarms.sensors.retirement import why_retired
 from shoal.features.alarms.state import AlarmState
 from shoal.features.alarms.timeline import Reading, Timeline, age_ms, time_of
 from shoal.model.descriptions.index import DescriptionIndex

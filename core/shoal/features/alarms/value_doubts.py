@@ -87,7 +87,7 @@ class Doubts:
         for stream_id, late in self.late.items():
             if late.last_ms - late.first_ms >= LATE_WARNING_MS:
                 readings = f"readings in {short(stream_id)} dated before the latest reading"
-                return f"ignores {readings}: check their clock", stream_id
+                return f"takes {readings} for a backlog: check their clock", stream_id
         if self.stream_with_value or has_detectors:
             return self.mismatch, None
         if self.has_events:

@@ -58,6 +58,11 @@ def is_out_of_reach(value: object, wanted: str | None = None) -> bool:
     return word in _OUT_OF_REACH and (wanted or "").casefold() not in _OUT_OF_REACH[word]
 
 
+def in_past_tense(message: str) -> str:
+    """Return the message of a reading, such as `x is 5`, as `x was 5`."""
+    return " was ".join(message.rsplit(" is ", 1))
+
+
 def shown_text(value: str | float, wording: Wording) -> str:
     """Return a value with the word or the unit that its tile shows."""
     field = wording.field

@@ -24,7 +24,7 @@ _TRANSMISSION_US: Final = 3_000_000
 """A longer run of such packets comes from a fast sensor, and is no transmission."""
 _SHORTEST_INTERVAL_US: Final = 4_000_000
 """Changes that are sampled every second or two would look like a schedule with losses."""
-_JUDGED_TRANSMISSIONS: Final = 48
+JUDGED_TRANSMISSIONS: Final = 48
 """Fewer can look lossless: a radio that loses 30 % of its packets gets 16 through in a row about once a day."""
 _MAX_PACKETS: Final = 256
 _PROVING_PAUSES: Final = 12
@@ -87,10 +87,10 @@ def without_copies(times_us: Times) -> Times:
 
 def packets_to_judge(recent_us: Times) -> int:
     """Return how many of a stream's newest times `radio_of` needs, given the last few. 0 means that these will do."""
-    # Estimate how many packets make `_JUDGED_TRANSMISSIONS`, from the recent number of packets per transmission.
+    # Estimate how many packets make `JUDGED_TRANSMISSIONS`, from the recent number of packets per transmission.
     transmissions = len(without_copies(recent_us))
     return (
-        min(_MAX_PACKETS, _JUDGED_TRANSMISSIONS * len(recent_us) // transmissions) if transmissions > 1 else 0
+        min(_MAX_PACKETS, JUDGED_TRANSMISSIONS * len(recent_us) // transmissions) if transmissions > 1 else 0
     )
 
 

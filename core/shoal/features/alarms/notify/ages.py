@@ -73,6 +73,15 @@ def firing_since(time: str) -> str:
     return f", firing since {at.date()} {_time_of_day(at)}"
 
 
+def during(first_us: int, last_us: int) -> str:
+    """Return how a message tells of a period, such as `from 2027-01-01 08:05 to 08:40 CET`."""
+    first, last = (datetime.fromtimestamp(each / 1e6, UTC).astimezone() for each in (first_us, last_us))
+    if first_us // 60_000_000 == last_us // 60_000_000:
+        return f"at {first.date()} {_time_of_day(first)}"
+    day = "" if last.date() == first.date() else f"{last.date()} "
+    return f"from {first:%Y-%m-%d %H:%M} to {day}{_time_of_day(last)}"
+
+
 def _time_of_day(at: datetime) -> str:
     zone = at.tzname() or ""  # some zones have no abbreviation, and Windows gives a translated name
     return f"{at:%H:%M} {zone if zone.isascii() and zone.isalpha() else f'UTC{at:%z}'}"

@@ -1,13 +1,13 @@
-"""Finds the fields by which a message names its sensor, and whether several take turns. This module does no I/O."""
+"""Finds the fields by which a message names its sensor, and whether several share a stream. This module does no I/O."""
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
 from itertools import groupby, islice
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from shoal.features.alarms.rules import TEXT_CHARACTERS
 from shoal.model.series.series import FieldPath, is_index
@@ -23,9 +23,27 @@ _ABOUT_SENSOR: Final = re.compile(
     r"tags?|node|device|sensor|source|header|labels|meta(?:data)?", re.IGNORECASE
 )
 """The objects in which an `id` or a `name` is the sensor's. In any other, such as `customer`, it is not."""
+_MOST_NAMES: Final = 16
 _NESTED: Final = (dict, list)
 _LONGEST_TURN: Final = 8
 """A `name` that usually lasts for more readings is that of a job or a recipe."""
+_FEW_NAMES: Final = 8
+"""Fewer names than this do not show that each event has its own."""
+_REPEATED_ONE_IN: Final = 16
+"""The ids of messages are repeated more rarely than this, when a sender retries."""
+
+
+class Evidence(NamedTuple):
+    """The names in a stream's consecutive readings by their paths, and what else is known about those readings.
+
+    `is_measured` says that the watched field is a well-known one of sensors, such as a temperature or a door.
+    """
+
+    columns: Mapping[FieldPath, Sequence[str]]
+    is_measured: bool
+    is_hazard: bool
+    is_radio: bool
+    is_from_topic: bool
 
 
 def names_in(data: Any, watched: FieldPath) -> Names:
@@ -40,7 +58,7 @@ def _collect(names: Names, data: Any, steps: FieldPath, rest: FieldPath | None) 
     onward = rest[0] if rest else None
     if type(data) is list and rest and is_index(rest[0]) and int(rest[0]) < len(data):
         _collect(names, data[int(rest[0])], (*steps, "*"), rest[1:])
-    elif type(data) is dict and len(names) < LEAVES:
+    elif type(data) is dict and len(names) < _MOST_NAMES:
         # An alarm sees every reading, and a sender's keys rarely change, so they are judged together.
         keys = (*islice(data, LEAVES),)
         for key in _name_keys(steps[-1] if steps else "", keys, is_beside=rest is not None):
@@ -67,7 +85,7 @@ def take_turns(path: FieldPath, names: Sequence[str]) -> list[str]:
     """Return the names that keep returning in the consecutive readings `names`, if most turns are theirs."""
     # A turn is a run of equal names, so A A B A has two turns of A and one of B.
     turns = [(name, len([*run])) for name, run in groupby(names)]
-    if path[-1].lower() == "name" and 3 * sum(size <= _LONGEST_TURN for _, size in turns) < len(turns):
+    if _is_recipe(path, turns):
         return []
     # An order's id may return a few times, and a radio has its id until its battery is changed. Only a sensor that is
     # in use appears both early and late.
@@ -76,3 +94,36 @@ def take_turns(path: FieldPath, names: Sequence[str]) -> list[str]:
     returning = sorted(early.keys() & late.keys())
     are_most = 2 * sum(early[name] + late[name] for name in returning) >= len(turns)
     return returning if are_most and len(returning) > 1 else []
+
+
+def _is_recipe(path: FieldPath, turns: Sequence[tuple[str, int]]) -> bool:
+    return path[-1].lower() == "name" and 3 * sum(size <= _LONGEST_TURN for _, size in turns) < len(turns)
+
+
+def parting_paths(evidence: Evidence, former: Collection[FieldPath]) -> tuple[FieldPath, ...]:
+    """Return the fields whose names stand for different sensors. The `former` ones stay until that is disproved."""
+    paths = {*former, *evidence.columns}
+    return (*sorted(each for each in paths if _parts_sensors(each, evidence, did_so=each in former)),)
+
+
+def _parts_sensors(path: FieldPath, evidence: Evidence, *, did_so: bool) -> bool:
+    names = evidence.columns.get(path, ())
+    count = len({*names})
+    if count < 2:
+        return did_so
+    # Only a part of the first and the last turn may have been read, so they count only if they are long.
+    turns = [(name, len([*run])) for name, run in groupby(names)]
+    turns = [each for at, each in enumerate(turns) if 0 < at < len(turns) - 1 or each[1] > _LONGEST_TURN]
+    if _is_recipe(path, turns) and not evidence.is_hazard:
+        return did_so and len(turns) == 1
+    ids = evidence.columns.get((ID,), ())
+    are_records = len({*ids}) == len(ids) > 1 and not evidence.is_measured
+    if path[-1].lower() not in {ID, "name"}:
+        return not are_records or evidence.is_from_topic
+    # If it is too early to tell two detectors from two messages, a dry one must not speak for a wet one.
+    if evidence.is_radio or (count < _FEW_NAMES and (did_so or evidence.is_hazard)):
+        return True
+    # An order may have several events, but it has no temperature. So there, any repeats are those of sensors.
+    if evidence.is_measured:
+        return _REPEATED_ONE_IN * (len(names) - count) >= len(names)
+    return not are_records and bool(take_turns(path, names))

@@ -16,7 +16,10 @@ from typing import Any, Final, NamedTuple
 
 from shoal.base.findings import command
 from shoal.base.wildcard import compile_wildcard
-from shoal.features.alarms.detectors import (
+from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, NAMED_SUBJECTS, short
+from shoal.features.alarms.probes import Sources
+from shoal.features.alarms.rules import ValueCondition
+from shoal.features.alarms.sensors.detectors import (
     State,
     fires_for,
     hazard_of,
@@ -27,9 +30,7 @@ from shoal.features.alarms.detectors import (
     stand_in,
     word_for,
 )
-from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, NAMED_SUBJECTS, short
-from shoal.features.alarms.probes import Sources
-from shoal.features.alarms.rules import ValueCondition
+from shoal.features.alarms.sensors.sensor_names import Names, names_in
 from shoal.features.alarms.state import AlarmState
 from shoal.features.alarms.value_doubts import Unreadable, with_failure
 from shoal.model.descriptions.index import DescriptionIndex
@@ -65,6 +66,7 @@ class Detected(NamedTuple):
     is_alarming: bool | None
     is_watched: bool = True
     keeps_state: bool = False
+    names: Names | None = None
 
 
 class OtherDetectors:
@@ -160,7 +162,7 @@ class OtherDetectors:
             if field.hazard in self.hazards and len(known) < LEAVES:
                 known.add(name)
             if name in known and (detected := self._detected(stream_id, field, state, said, data)):
-                found[name] = detected
+                found[name] = detected._replace(names=names_in(data, field_path(name, "field")) or None)
         if known and len(self._fields) < MAX_SUBJECTS:
             self._fields[stream_id] = known
         return found

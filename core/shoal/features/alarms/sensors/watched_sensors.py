@@ -21,26 +21,27 @@ A stream that the alarm names without a pattern is never retired or a stray, and
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from heapq import nsmallest
+from itertools import chain
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import ShoalError, StreamNotFound, StreamTombstoned
-from shoal.features.alarms.batteries import Batteries, is_battery
-from shoal.features.alarms.detectors import names_of
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, NAMED_SUBJECTS, short
 from shoal.features.alarms.fields import Found
-from shoal.features.alarms.other_detectors import OtherDetectors
 from shoal.features.alarms.probes import Sources, qualified, uptime_behind
-from shoal.features.alarms.retirement import why_retired
 from shoal.features.alarms.rules import AlarmCondition, FieldCondition, ValueCondition
-from shoal.features.alarms.sensor_names import ID
-from shoal.features.alarms.shared_streams import SharedStreams
+from shoal.features.alarms.sensors.batteries import Batteries, is_battery
+from shoal.features.alarms.sensors.detectors import names_of
+from shoal.features.alarms.sensors.other_detectors import Detected, OtherDetectors
+from shoal.features.alarms.sensors.retirement import why_retired
+from shoal.features.alarms.sensors.sensor_names import ID
+from shoal.features.alarms.sensors.shared_streams import SharedStreams
 from shoal.features.alarms.state import AlarmState
 from shoal.features.alarms.views import Sensors
 from shoal.features.alarms.wording import Wording
@@ -71,6 +72,9 @@ BATCH_MS: Final = 30_000
 No sensor counts as silent in less than twice this time.
 """
 STORED_SILENCES: Final = 1_000
+LOST_MS: Final = 300_000
+"""How long a sensor must have been lost before the targets of its alarm are told."""
+_REST_OF_BACKLOG_MS: Final = 10_000
 FIRST_CONNECTION_MS: Final = 12 * 3_600_000
 """The longest wait for a sensor after its input has started, so that a nightly restart cannot hide its loss."""
 _NO_VALUE: Final = Verdict("failed")
@@ -112,6 +116,11 @@ class _Sensor:
     loss: Loss | None = None
     silent_us: int | None = None
     """The time of its last reading, once it has been reported as silent."""
+    told_ms: int | None = None
+    """The monotonic time from which its loss is notified."""
+    excused_ms: int | None = None
+    """The monotonic time until which it was last excused by an outage."""
+    is_surveyed: bool = False
     awaited_ms: int | None = None
     """The uptime of its input from which an overdue reading is awaited."""
     replaced_us: int | None = None
@@ -161,7 +170,7 @@ class WatchedSensors:
         """The streams that have had a description. One that loses its description counts as removed."""
         # `state` is what the previous run of the alarm has saved. A stream that the alarm names is watched even without
         # the field, so only for the other streams does an entry there prove that they have had it.
-        known = (*state.announced, *state.firing)
+        known = (*state.announced, *state.firing, *chain(*state.lost.values()))
         self._sensors = {name: _Sensor(has_field=name != condition.stream) for name in known}
         for name, at_us in state.silent.items():
             self._sensors[name] = _Sensor(loss=Loss(name, "is silent", "check the sensor"), silent_us=at_us)
@@ -172,7 +181,7 @@ class WatchedSensors:
             self.consider(name)
         self.batteries = Batteries(self._store.name, self._namesakes, low)
         self.detectors = OtherDetectors(condition, state, sources)
-        self.shared = SharedStreams(condition, sources)
+        self.shared = SharedStreams(condition, state, sources, self._shown)
         self._deletes = self._store.deletes
         # `_follow_descriptions` adds the streams whose descriptions have changed, and `reworded` takes them out.
         self._reworded: set[str] = set()
@@ -242,6 +251,27 @@ class WatchedSensors:
         sensor = self._sensors.get(stream_id)
         return (sensor.field.interval_us or 0) // 1_000 if sensor and sensor.field else 0
 
+    def declared_pause_us(self, stream_id: str) -> int | None:
+        """Return the longest normal pause of a stream whose owner has declared its pace."""
+        sensor = self._sensors.get(stream_id)
+        return (
+            sensor.field.silent_after_us if sensor and sensor.field and sensor.field.reports_every else None
+        )
+
+    def long_lost(self) -> dict[str, Loss]:
+        """Return those of the `losses` that have lasted for `LOST_MS`."""
+        now_ms = self._clock.monotonic_ms()
+        return {
+            name: each.loss
+            for name, each in self._sensors.items()
+            if each.loss and each.told_ms is not None and now_ms >= each.told_ms
+        }
+
+    def is_back(self, stream_id: str) -> bool:
+        """Return whether a survey has found that a sensor is not lost, or that it is no longer watched."""
+        sensor = self._sensors.get(stream_id)
+        return sensor is None or (sensor.is_surveyed and sensor.loss is None)
+
     def warning(self) -> str | None:
         """Describe the first lost sensor, and name some of the others."""
         if not (losses := self.losses()):
@@ -277,7 +307,7 @@ class WatchedSensors:
         for stream_id in self._sensors.keys() & stream_ids:
             self._sensors[stream_id].due_ms = 0
 
-    def add(self, event: Event, detectors: Collection[str], own: Found | None) -> None:
+    def add(self, event: Event, detectors: Mapping[str, Detected], own: Found | None) -> None:
         """Watch the stream of an event that has the alarm's `own` field, or some of its other `detectors`."""
         self.consider(event.stream_id)
         if sensor := self._sensors.get(event.stream_id):
@@ -287,7 +317,8 @@ class WatchedSensors:
             sensor.version = max(sensor.version, event.version)
             if own and event.event_type not in sensor.types:
                 sensor.types = (*sensor.types, event.event_type)[:_NAMED_TYPES]
-            if own and self.shared.note(event.stream_id, own.names):
+            field, found = (self._condition.field, own) if own else next(iter(detectors.items()))
+            if found.names and self.shared.note(event.stream_id, field, found.names):
                 sensor.due_ms = min(sensor.due_ms, sensor.read_ms + min(sensor.pause_ms, BATCH_MS))
             if self._condition.field != ID and not sensor.has_id:
                 sensor.has_id = self._sources.fields.find(event, ID).value is not None
@@ -373,6 +404,11 @@ class WatchedSensors:
                 self._wordings.clear()
             self._wordings[key] = self._wording(stream_id, event_type, representative, detector)
         return self._wordings[key]
+
+    def _shown(self, stream_id: str, event_type: str, value: object, field: str) -> ShownField:
+        return self.wording(
+            stream_id, event_type, value, None if field == self._condition.field else field
+        ).field
 
     def _wording(self, stream_id: str, event_type: str, value: float | str, detector: str | None) -> Wording:
         said, override = self._layers(stream_id)
@@ -461,13 +497,27 @@ class WatchedSensors:
             await self._namesakes.refresh(self._store, read)
             streams = {each.stream_id: each for each in read}
             for name, sensor in due.items():
+                silent_us = sensor.silent_us
                 sensor.loss = await self._loss(name, sensor, streams)
+                sensor.is_surveyed = True
+                if sensor.loss is None or sensor.told_ms is None or sensor.silent_us != silent_us:
+                    sensor.told_ms = self._told_ms(sensor) if sensor.loss else None
                 self._judge_battery(name, sensor, streams)
                 await self.shared.survey(name, streams.get(name))
         except (ShoalError, OSError):
             for sensor in due.values():
                 sensor.due_ms = now_ms
             raise
+
+    def _told_ms(self, sensor: _Sensor) -> int:
+        """Return when the loss of a sensor will have lasted for `LOST_MS`."""
+        now_ms = lost_ms = self._clock.monotonic_ms()
+        if sensor.silent_us is not None and sensor.field and sensor.field.silent_at_us is not None:
+            lost_ms -= max(0, self._clock.wall().epoch_us - sensor.field.silent_at_us) // 1_000
+        if sensor.excused_ms is not None:
+            lost_ms = max(lost_ms, min(now_ms, sensor.excused_ms))
+        # The survey may have seen only the beginning of a backlog.
+        return max(lost_ms + LOST_MS, now_ms + _REST_OF_BACKLOG_MS)
 
     def _judge_battery(self, name: str, sensor: _Sensor, streams: dict[str, ShownStream]) -> None:
         stream = streams.get(name)
@@ -623,6 +673,8 @@ class WatchedSensors:
             left_ms = grace_ms or await self._input_grace_ms(
                 stream.stream_id, sensor, limit_ms, had_grace=grace_ms == 0
             )
+            if left_ms > 0:
+                sensor.excused_ms = self._clock.monotonic_ms() + left_ms
         if left_ms <= 0:
             return field.epoch_us
         sensor.due_ms = min(sensor.due_ms, self._clock.monotonic_ms() + left_ms)
