@@ -7,6 +7,7 @@ import os
 import shutil
 import signal
 import socket
+import time
 from asyncio.selector_events import BaseSelectorEventLoop
 from collections.abc import Generator, Iterator
 from functools import wraps
@@ -189,3 +190,18 @@ def nothing_blocks_the_loop() -> Iterator[BlockBuster]:
 def _own_state_directory(tmp_path_factory: pytest.TempPathFactory) -> None:
     """Keep what commands remember out of the user's home."""
     os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("state"))
+
+
+@pytest.fixture
+def zone():
+    """Sets the machine's time zone, which is UTC at first."""
+    former = os.environ.get("TZ")
+
+    def use(name):
+        os.environ.pop("TZ", None)
+        os.environ.update({"TZ": name} if name else {})
+        time.tzset()
+
+    use("UTC0")
+    yield use
+    use(former)

@@ -167,3 +167,16 @@ async def test_a_backlog_tells_of_each_sensor(shop):
         "past: celsius in oven (id 11)",
         "past: celsius in oven (id 54)",
     ]
+
+
+async def test_a_second_device_is_told_apart_at_once_although_each_message_has_an_id(shop):
+    await shop.node.set(HOT)
+    await deliver(shop, [(0, {"id": n, "device": "a", "celsius": 20}) for n in range(400)], wait_s=0)
+    assert states(await shop.send("oven", id=400, device="a", celsius=40)) == ["firing"]
+    assert await shop.send("oven", id=401, device="b", celsius=20) == []
+
+
+async def test_the_first_two_events_of_a_stream_may_come_together(shop):
+    await shop.node.set(LEAK)
+    both = [(0, {"id": 1, "water_leak": True}), (0, {"id": 2, "water_leak": False})]
+    assert await deliver(shop, both) == ["firing: water_leak in oven (id 1) is wet"]

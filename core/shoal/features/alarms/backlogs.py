@@ -16,11 +16,12 @@ from typing import Final, NamedTuple
 from shoal.features.alarms.evaluation import FIRINGS_RESET_MS, MAX_SUBJECTS, SETTLE_MS
 from shoal.features.alarms.state import Suspicion
 from shoal.features.alarms.timeline import Reading
+from shoal.model.time.event_time import APART_US
 
 DELAYED_US: Final = 10_000_000
 """A reading that is older than this when it arrives may belong to a backlog."""
 QUIET_MS: Final = 5_000
-"""A backlog is complete after this long without a further reading. No harm comes from telling of the past late."""
+"""A backlog is complete after this long without a further reading."""
 LONGEST_MS: Final = 300_000
 """How long a backlog that keeps coming can put off a decision."""
 PAST_DELAYS_MS: Final = (0, 0, 60_000, 300_000, 1_800_000)
@@ -37,6 +38,8 @@ class _Arrival:
     began_ms: int
     last_ms: int
     delay_us: int
+    is_proven: bool = False
+    """Whether it has shown itself to be a backlog, and not just one delayed reading."""
 
 
 class Backlogs:
@@ -59,7 +62,8 @@ class Backlogs:
         if not is_newest or delay_us <= arrival.delay_us - _CATCHING_UP_US:
             arrival.last_ms = min(now_ms, arrival.began_ms + LONGEST_MS)
             arrival.delay_us = delay_us
-        return arrival.last_ms + SETTLE_MS
+            arrival.is_proven = True
+        return arrival.last_ms + (QUIET_MS if arrival.is_proven and delay_us > APART_US else SETTLE_MS)
 
     def suspect(self, key: str, since_us: int, until_us: int, *, is_untold: bool = False) -> None:
         """Have a span judged when the sensor's backlog is complete, if it has one.

@@ -193,7 +193,7 @@ class Evaluator:
                 part: _Part(
                     Observation(name, holds=True, message="", at_ms=0, part=part), 0, 1, is_firing=True
                 )
-                for part in (parts or {}).get(name, [""])
+                for part in (parts or {}).get(name) or [""]
             }
             for name in self._firing
         }

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import time
 from itertools import count
 
 import pytest
@@ -96,21 +94,6 @@ class Home:
 
     def texts(self):
         return [each.text for each, _ in self.got]
-
-
-@pytest.fixture
-def zone():
-    """Sets the machine's time zone, which is UTC at first."""
-    former = os.environ.get("TZ")
-
-    def use(name):
-        os.environ.pop("TZ", None)
-        os.environ.update({"TZ": name} if name else {})
-        time.tzset()
-
-    use("UTC0")
-    yield use
-    use(former)
 
 
 @pytest.fixture

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import shlex
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final, NamedTuple
 
@@ -47,15 +47,21 @@ class _Shared(NamedTuple):
     searched: int
 
 
-@dataclass(slots=True)
+@dataclasses.dataclass(slots=True)
 class _Stream:
     names: Names | None = None
     """The names in the reading that the alarm has seen last."""
     fields: tuple[str, ...] = ()
     """The watched fields that have come with names."""
-    has_new_names: bool = True
-    searched_through: int | None = None
-    """The version up to which the last search stands."""
+    version: int = 0
+    """The newest version in which the alarm has seen names."""
+    changes: int = 0
+    """How often the names have changed."""
+    searched_changes: int = 0
+    """What `changes` was when the last search began. It is set at the end, so that nobody relies on half a search."""
+    searched_through: int = 0
+    """The version up to which the last search stands, unless one of the `constant` names changes."""
+    constant: Names = dataclasses.field(default_factory=dict)
     found: tuple[FieldPath, ...] = ()
     """The fields that tell its sensors apart, as the last search has found them."""
     adopted: tuple[FieldPath, ...] = ()
@@ -91,15 +97,18 @@ class SharedStreams:
         self._describe = describe
         self._streams = {name: _Stream(found=paths, adopted=paths) for name, paths in state.parted_by.items()}
 
-    def note(self, stream_id: str, field: str, names: Names) -> bool:
-        """Note a reading's names, and return whether the stream should be surveyed for them."""
-        if (known := self._streams.get(stream_id)) is None:
-            known = self._streams[stream_id] = _Stream()
+    def note(self, event: Event, field: str, names: Names) -> bool:
+        """Note the names that come with a field, and return whether the stream should be surveyed for them."""
+        if (known := self._streams.get(event.stream_id)) is None:
+            known = self._streams[event.stream_id] = _Stream()
         if field not in known.fields:
             known.fields += (field,)
-        is_new = names != known.names
-        known.names = names
-        known.has_new_names |= is_new
+        known.version = max(known.version, event.version)
+        if is_new := names != known.names:
+            known.names = names
+            known.changes += 1
+            if any(names.get(path, name) != name for path, name in known.constant.items()):
+                known.searched_through = 0
         return is_new
 
     def paths(self, stream_id: str) -> tuple[FieldPath, ...]:
@@ -114,14 +123,18 @@ class SharedStreams:
             f"{path[-1]} {short(names[path])}" for path in self.paths(stream_id) if path in names
         )
 
-    def is_stale(self, stream_id: str, version: int) -> bool:
-        """Return whether a search of a stream that has reached `version` may find something new."""
+    def is_stale(self, stream_id: str) -> bool:
+        """Return whether a search of a stream may find something new. Its first event alone shows nothing."""
         known = self._streams.get(stream_id)
-        return bool(known and known.has_new_names and version >= max(1, known.searched_through or 0))
+        return bool(
+            known
+            and known.changes > known.searched_changes
+            and known.version >= max(1, known.searched_through)
+        )
 
     def is_unsearched(self, stream_id: str) -> bool:
-        """Return whether a stream has names that no search has looked at."""
-        return stream_id in self._streams and self._streams[stream_id].searched_through is None
+        """Return whether a stream needs its first search."""
+        return self.is_stale(stream_id) and not self._streams[stream_id].searched_changes
 
     def is_outdated(self, stream_id: str) -> bool:
         """Return whether `adopt` would change how a stream's sensors are told apart."""
@@ -139,22 +152,25 @@ class SharedStreams:
         if (known := self._streams.get(stream_id)) is None:
             return
         if stream is None:
-            self.forget(stream_id)
+            # The parts of an incident outlast their events, and keep their names.
+            self._streams[stream_id] = _Stream(found=known.adopted, adopted=known.adopted)
+            if not known.adopted:
+                self.forget(stream_id)
             return
         known.is_hidden = stream.hidden
         # The advice depends on the input too, so it is renewed even without new names.
         is_advised = known.shared and known.shared.searched < _SEARCHED_EVENTS
-        if not stream.hidden and (is_advised or self.is_stale(stream_id, stream.version)):
+        if not stream.hidden and (is_advised or self.is_stale(stream_id)):
             await self.search(stream_id)
 
     def forget(self, stream_id: str) -> None:
-        """Forget a stream that has no events any more."""
+        """Forget a stream that was deleted."""
         self._streams.pop(stream_id, None)
 
     async def search(self, stream_id: str) -> int:
         """Find out whether several sensors report in a stream's newest readings. Return how many it has read."""
         known = self._streams[stream_id]
-        known.has_new_names = False
+        changes = known.changes
         page = first = await self._read_page(stream_id, None, known.fields)
         readings = [*page.readings]
         searched = _PAGE
@@ -164,6 +180,7 @@ class SharedStreams:
             readings += page.readings
             searched += _PAGE
         if first.newest is None:
+            known.searched_changes = changes
             return 0
         event, name, value = first.newest
         field = self._describe(stream_id, event.event_type, value, name)
@@ -178,6 +195,8 @@ class SharedStreams:
         known.found = parting_paths(evidence, known.found)
         # In a stream of orders, each event has new names. Searching it only now and then keeps that cheap.
         known.searched_through = event.version + sum(one != other for one, other in pairwise(readings)) // 8
+        known.constant = {path: names[0] for path, names in evidence.columns.items() if len({*names}) == 1}
+        known.searched_changes = changes
         known.shared = await self._advice(event, readings, searched)
         return len(readings)
 

@@ -318,7 +318,7 @@ class WatchedSensors:
             if own and event.event_type not in sensor.types:
                 sensor.types = (*sensor.types, event.event_type)[:_NAMED_TYPES]
             field, found = (self._condition.field, own) if own else next(iter(detectors.items()))
-            if found.names and self.shared.note(event.stream_id, field, found.names):
+            if found.names and self.shared.note(event, field, found.names):
                 sensor.due_ms = min(sensor.due_ms, sensor.read_ms + min(sensor.pause_ms, BATCH_MS))
             if self._condition.field != ID and not sensor.has_id:
                 sensor.has_id = self._sources.fields.find(event, ID).value is not None
