@@ -33,6 +33,8 @@ _OF_RTL_433: Final = {"model", ID}
 _PAGE: Final = 128
 _SEARCHED_EVENTS: Final = 2_048
 _SHOWN_NAMES: Final = 4
+_UNCERTAIN_TURNS: Final = 16
+"""After so few changes of the names, the very next one may alter the result."""
 
 
 class _Shared(NamedTuple):
@@ -194,7 +196,8 @@ class SharedStreams:
         )
         known.found = parting_paths(evidence, known.found)
         # In a stream of orders, each event has new names. Searching it only now and then keeps that cheap.
-        known.searched_through = event.version + sum(one != other for one, other in pairwise(readings)) // 8
+        turns = sum(one != other for one, other in pairwise(readings))
+        known.searched_through = event.version + (turns - _UNCERTAIN_TURNS) // 2
         known.constant = {path: names[0] for path, names in evidence.columns.items() if len({*names}) == 1}
         known.searched_changes = changes
         known.shared = await self._advice(event, readings, searched)
