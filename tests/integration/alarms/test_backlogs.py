@@ -162,3 +162,32 @@ async def test_a_waiting_message_keeps_its_state_but_is_stored_as_one_that_relea
     assert [each["state"] for each in stored["outbox"]] == ["test"]
     await shop.restart()
     assert states(await shop.node.after()) == ["past"]
+
+
+async def test_events_that_keep_their_old_arrival_times_as_in_an_import_are_a_backlog(shop):
+    await shop.node.set(HOT)
+    await shop.node.after(3_600)
+    now_us = shop.clock.wall().epoch_us
+    for minutes, celsius in ((30, 40), (20, 20)):
+        shop.clock.set_wall(now_us - minutes * 60_000_000)
+        await shop.node.add("oven", celsius)
+    shop.clock.set_wall(now_us)
+    assert states(await deliver(shop, [])) == ["past"]
+
+
+async def test_a_wait_that_a_late_reading_completes_and_ends_is_told(shop):
+    await shop.node.set(HOT, 600)
+    assert await deliver(shop, [(20, {"celsius": 20}), (9, {"celsius": 40})]) == []
+    assert states(await deliver(shop, [(15, {"celsius": 40}), (1, {"celsius": 20})])) == ["past"]
+
+
+async def test_a_backlog_that_pauses_for_a_few_seconds_is_one(shop):
+    await shop.node.set(HOT, 600)
+    assert states(await deliver(shop, hours((170, 150), (120, 100)), 10, pause_s=3)) == ["past"]
+
+
+async def test_a_clock_that_is_behind_hides_no_incident_between_two_readings(shop):
+    await shop.node.set(HOT, 600)
+    assert await deliver(shop, [(9, {"celsius": 40})], wait_s=30) == []
+    shop.clock.advance(60_000)
+    assert states(await deliver(shop, [(0.25, {"celsius": 20})])) == ["past"]

@@ -287,3 +287,30 @@ async def test_a_mute_puts_off_the_message_about_a_loss(tmp_path):
         await node.alarms.mute("a", MuteRule(3_600_000, "oven"))
         assert await heard_by_targets(node, 600) + await heard_by_targets(node, 600) == []
         assert await heard_by_targets(node, 3_000) == [(PHONE, "lost")]
+
+
+async def test_the_five_minutes_begin_when_a_returned_input_is_no_excuse_any_more(tmp_path):
+    async with with_inputs(tmp_path, FakeClock()) as (node, home, _):
+        home.succeeded()
+        await report(node, "home/a", topic="a")
+        await node.set(HOT, notify=[PHONE])
+        home.failed("refused")
+        assert await heard_by_targets(node, 3_600) == []
+        home.succeeded()
+        assert await heard_by_targets(node, 210) + await heard_by_targets(node, 290) == []
+        assert await heard_by_targets(node, 10) == [(PHONE, "lost")]
+
+
+async def test_many_lost_sensors_push_no_incident_out_of_the_queue(tmp_path):
+    async with stepped(tmp_path, FakeClock()) as node:
+        await node.add("fire", 40)
+        for number in range(220):
+            await report(node, f"oven-{number}")
+        await node.set(HOT, notify=[PHONE])
+        alarm = node.alarms.get("a")
+        for _ in range(8):
+            node.clock.advance(600_000)
+            await alarm._sensors.survey()
+            await alarm._evaluate()
+        heard = [state for _ in range(4) for _, state in await heard_by_targets(node, 1)]
+        assert sorted(heard) == ["firing"] + ["lost"] * 220

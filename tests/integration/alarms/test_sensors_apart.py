@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from shoal.features.alarms import evaluation
 from shoal.features.alarms.rules import MuteRule
 from shoal.model.descriptions.overrides import OverrideChange
 from tests.integration.alarms.test_backlogs import deliver, states
@@ -180,3 +181,11 @@ async def test_the_first_two_events_of_a_stream_may_come_together(shop):
     await shop.node.set(LEAK)
     both = [(0, {"id": 1, "water_leak": True}), (0, {"id": 2, "water_leak": False})]
     assert await deliver(shop, both) == ["firing: water_leak in oven (id 1) is wet"]
+
+
+async def test_sensors_beyond_the_limit_are_counted_and_told_when_there_is_room(shop, monkeypatch):
+    monkeypatch.setattr(evaluation, "MAX_FIRING_PARTS", 2)
+    await shop.node.set(HOT)
+    await rounds(shop, 1, dict.fromkeys("abc", 20), "tag")
+    assert (await rounds(shop, 1, dict.fromkeys("abc", 40), "tag"))[2:] == ["firing: and 1 more: mill"]
+    assert "firing: celsius in mill (tag c) is 40, above 30" in await rounds(shop, 1, {"a": 20}, "tag")
