@@ -189,3 +189,10 @@ async def test_sensors_beyond_the_limit_are_counted_and_told_when_there_is_room(
     await rounds(shop, 1, dict.fromkeys("abc", 20), "tag")
     assert (await rounds(shop, 1, dict.fromkeys("abc", 40), "tag"))[2:] == ["firing: and 1 more: mill"]
     assert "firing: celsius in mill (tag c) is 40, above 30" in await rounds(shop, 1, {"a": 20}, "tag")
+
+
+async def test_doors_that_rarely_report_are_told_apart(shop):
+    await shop.node.set({"kind": "value", "field": "state", "equals": "open"})
+    moves = [(1, "closed"), (2, "open"), (1, "open"), (1, "closed")]
+    told = [each for name, state in moves for each in await shop.send(id=name, state=state)]
+    assert states(told) == ["firing", "firing"]

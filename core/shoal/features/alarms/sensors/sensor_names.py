@@ -41,6 +41,7 @@ class Evidence(NamedTuple):
 
     columns: Mapping[FieldPath, Sequence[str]]
     is_measured: bool
+    is_state: bool
     is_hazard: bool
     is_radio: bool
     is_from_topic: bool
@@ -113,15 +114,17 @@ def _parts_sensors(path: FieldPath, evidence: Evidence, *, did_so: bool) -> bool
         return did_so
     # Only a part of the first and the last turn may have been read, so they count only if they are long.
     turns = [(name, len([*run])) for name, run in groupby(names)]
-    turns = [each for at, each in enumerate(turns) if 0 < at < len(turns) - 1 or each[1] > _LONGEST_TURN]
-    if _is_recipe(path, turns) and not evidence.is_hazard:
-        return did_so and len(turns) == 1
+    whole = [each for at, each in enumerate(turns) if 0 < at < len(turns) - 1 or each[1] > _LONGEST_TURN]
+    if _is_recipe(path, whole) and not evidence.is_hazard:
+        return did_so and len(whole) == 1
     ids = evidence.columns.get((ID,), ())
     are_records = len({*ids}) == len(ids) > 1 and not evidence.is_measured
     if path[-1].lower() not in {ID, "name"}:
         return not are_records or evidence.is_from_topic
-    # If it is too early to tell two detectors from two messages, a dry one must not speak for a wet one.
-    if evidence.is_radio or (count < _FEW_NAMES and (did_so or evidence.is_hazard)):
+    # A few names may be those of sensors or of the first orders. A dry detector must not speak for a wet one meanwhile,
+    # and doors report too rarely to take turns.
+    has_returned = len(turns) > count and (evidence.is_state or evidence.is_from_topic)
+    if evidence.is_radio or (count < _FEW_NAMES and (did_so or evidence.is_hazard or has_returned)):
         return True
     # An order may have several events, but it has no temperature. So there, any repeats are those of sensors.
     if evidence.is_measured:

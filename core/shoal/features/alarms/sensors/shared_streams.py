@@ -190,6 +190,7 @@ class SharedStreams:
         evidence = Evidence(
             _columns(readings),
             is_measured=is_measured,
+            is_state=field.kind != "number",
             is_hazard=bool(field.hazard),
             is_radio=first.is_radio and is_measured,
             is_from_topic=b"topic" in (event.metadata_raw or b""),
