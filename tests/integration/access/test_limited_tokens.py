@@ -39,6 +39,7 @@ CONFINED = {
     "/scavenge",
     "/series",
     "/latest",
+    "/attention",
     "/dashboard",
     "/overrides",
     "/related",

@@ -130,6 +130,7 @@ REQUESTS: dict[str, list[Request]] = {
         "field=n&stream_pattern=*&format=csv",
         "field=n&stream_pattern=*&previous=true&from=2200-01-01T00:00:00Z",
     ),
+    "GET /attention": each(""),
     "GET /latest": each("", "limit=1", "with_values=true&after=h", "search=sec", "prefix=$", "stream=secret"),
     "GET /overrides": each("stream=kitchen-1", "stream=secret"),
     "GET /streams/{stream_id}": [

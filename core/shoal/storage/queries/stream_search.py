@@ -33,6 +33,7 @@ def stream_ids(connection: apsw.Connection, view: ScanView, search: StreamSearch
         "after": search.after or "",
         "tail": json.dumps([*{row[STREAM_ID] for row in view.tail}]),
         "count": count,
+        "changed_after": search.changed_after,
     }
     matches = (
         "name >= max(:start, :after) AND name <= ifnull(:stream, :start || x'ff') AND name <> :after "
@@ -50,6 +51,11 @@ def stream_ids(connection: apsw.Connection, view: ScanView, search: StreamSearch
         if search.or_patterns:
             ways.append("EXISTS (SELECT 1 FROM pattern WHERE name GLOB pattern.value)")
         matches += f" AND ({' OR '.join(ways)})"
+    changed = (
+        ""
+        if search.changed_after is None
+        else "AND s.id IN (SELECT stream FROM event WHERE position > :changed_after)"
+    )
     # `VISIBLE` tests an event `e`, but needs only its version. A stream is readable if its last event is, so a row with
     # the stream's version stands in for that event.
     sql = f"""
@@ -57,7 +63,7 @@ def stream_ids(connection: apsw.Connection, view: ScanView, search: StreamSearch
             pattern AS MATERIALIZED (SELECT value FROM json_each(:or_patterns))
         SELECT json_group_array(name) FROM (
             SELECT name FROM (
-                SELECT name FROM stream s WHERE {matches}
+                SELECT name FROM stream s WHERE {matches} {changed}
                 AND EXISTS (SELECT 1 FROM (SELECT s.version) e WHERE {VISIBLE}) ORDER BY name LIMIT :count
             ) UNION SELECT name FROM (SELECT value AS name FROM json_each(:tail)) WHERE {matches}
         )

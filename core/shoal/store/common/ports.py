@@ -210,7 +210,8 @@ class StreamSearch(NamedTuple):
     """Conditions on stream ids, all of which must hold.
 
     The id must contain all `words` in any case, unless it is one of `or_ids` or matches one of `or_patterns`. If
-    `words` is None, only those count.
+    `words` is None, only those count. `changed_after` leaves out streams without an event after that position, but may
+    keep those whose events are still in memory.
     """
 
     stream_id: str | None = None
@@ -221,6 +222,7 @@ class StreamSearch(NamedTuple):
     words: Sequence[str] | None = ()
     or_ids: Sequence[str] = ()
     or_patterns: Sequence[str] = ()
+    changed_after: int | None = None
 
 
 class Search(msgspec.Struct, frozen=True):

@@ -1,4 +1,4 @@
-"""The route that reads the latest values of streams."""
+"""The routes that read the latest values of streams."""
 
 from __future__ import annotations
 
@@ -118,6 +118,39 @@ async def latest(call: Call, query: LatestRead) -> web.StreamResponse:
         else None
     )
     headers = {} if next_after is None else {"Link": next_link(call, next_after)}
+    streams = await _qualified(call, streams)
+    return call.respond_with_data(LatestStreams(streams[:limit], next_after), headers=headers)
+
+
+class NeedAttention(msgspec.Struct, frozen=True):
+    """The streams that need attention, the most urgent first: hazards, then failed sensors, then low batteries.
+
+    Each stream has only the fields that need attention. `omitted` counts the streams beyond the first 100. A request
+    examines at most 1,000 further streams, and `complete` is false until the node has examined each stream once.
+    """
+
+    streams: list[ShownStream]
+    omitted: int
+    complete: bool
+
+
+@ROUTES.add(
+    "GET",
+    "/attention",
+    "read",
+    "List the sensors that need attention",
+    Response("The sensors that report a hazard, have failed or have a low battery", NeedAttention),
+)
+async def attention(call: Call, query: ReadQuery) -> web.StreamResponse:
+    """Respond with the sensors that need attention, whether or not an alarm watches them."""
+    from shoal.sensors.latest.attention import attention_of  # A node without an open page never needs it.
+
+    known = attention_of(call.store)
+    streams, omitted = await known.read(call.store, call.access.allows)
+    return call.respond_with_data(NeedAttention(await _qualified(call, streams), omitted, known.is_complete))
+
+
+async def _qualified(call: Call, streams: list[ShownStream]) -> list[ShownStream]:
     # *Namesakes* are streams with the same title. Each gets a *qualifier*, the part of its id that tells it from the
     # others, such as `barn` for `barn/door` beside `shed/door`.
     namesakes = namesakes_of(call.store)
@@ -126,7 +159,6 @@ async def latest(call: Call, query: LatestRead) -> web.StreamResponse:
     # For a limited token, equal titles are told apart only among the streams that it may see.
     if (qualifiers := namesakes.qualifiers) and call.access.patterns:
         qualifiers = await asyncio.to_thread(qualifiers_of, namesakes.titles, call.access.allows)
-    streams = [
+    return [
         msgspec.structs.replace(each, qualifier=qualifiers.get(each.stream_id, UNSET)) for each in streams
     ]
-    return call.respond_with_data(LatestStreams(streams[:limit], next_after), headers=headers)
