@@ -7,13 +7,18 @@ from __future__ import annotations
 
 import msgspec
 
+from shoal.base.findings import Finding
 from shoal.types import SubscriptionStats
 
 
 class AllStats(msgspec.Struct, frozen=True):
-    """The progress of each subscription of a store, sorted by name."""
+    """The progress of each subscription of a store, sorted by name.
+
+    `findings` has their problems, as the leader's health reports them. Each `subject` is `STORE/NAME`.
+    """
 
     subscriptions: list[SubscriptionStats]
+    findings: list[Finding] = []
 
 
 class Attended(msgspec.Struct, frozen=True):

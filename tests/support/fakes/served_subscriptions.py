@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, cast
 import aiohttp
 import msgspec
 
+from shoal.base.findings import Finding
 from shoal.errors import NotFound, ShoalError
 from shoal.http import Connections, Service
 from shoal.model.response_json import Processed
@@ -53,6 +54,11 @@ def set_aside(position: int) -> ParkedEvent:
     )
 
 
+class _FakeProgress:
+    async def findings(self, _may_see: object) -> list[Finding]:
+        return []
+
+
 class ScriptedSubscriptions:
     """A fake subscriptions API that delivers whatever a test puts into `events` and `batches`.
 
@@ -70,6 +76,7 @@ class ScriptedSubscriptions:
         self.cancelled = asyncio.Event()
         self.batches: asyncio.Queue[list[Delivered] | ShoalError] = asyncio.Queue()
         self.lost = asyncio.Event()
+        self.progress = _FakeProgress()
 
     def _record(self, *call: Any) -> None:
         self.calls.append(call)

@@ -15,6 +15,7 @@ from aiohttp import web
 from msgspec import UNSET
 from msgspec.structs import asdict
 
+from shoal.base.findings import one_per_cause
 from shoal.errors import (
     AlreadyExists,
     BodyTooLarge,
@@ -80,9 +81,10 @@ async def all_stats(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Respond with the progress of all subscriptions that the token may use."""
     subscriptions = call.store.subscriptions
     own = await own_names(call)
-    return call.respond_with_data(
-        AllStats([each for each in await subscriptions.all_stats() if each.name in own])
-    )
+    stats = [each for each in await subscriptions.all_stats() if each.name in own]
+    findings = await subscriptions.progress.findings(call.access.allows_subscription)
+    own_findings = [each for each in findings if each.kind.startswith("subscription-")]
+    return call.respond_with_data(AllStats(stats, one_per_cause(own_findings)))
 
 
 @ROUTES.add(
