@@ -79,18 +79,13 @@ def test_a_detector_that_is_not_the_main_field_shows_in_a_closed_row(page, visit
     expect_marked(card(page, "boiler"))
 
 
-def test_a_diagnostic_detector_leaves_its_fold_and_a_hidden_one_does_not(page, visit, send, override) -> None:
-    send("sink", {"water_leak": False}, 5)
-    send("spare", {"water_leak": True})
-    override("sink", fields={"water_leak": {"diagnostic": True}})
-    override("spare", hidden=True)
-    visit("now")
-    expect(page.get_by_text("Only diagnostics: 1 stream")).to_be_visible()
+def test_a_detector_that_is_marked_as_a_diagnostic_does_not_stand_out(page, visit, send, override) -> None:
     send("sink", {"water_leak": True})
-    expect_marked(page.locator("main"), "wet")
-    expect(page.locator(".tile h3")).to_have_text(["sink"])
-    send("sink", {"water_leak": False})
-    expect(page.locator(".tile")).to_have_count(0)
+    override("sink", fields={"water_leak": {"diagnostic": True}})
+    visit("now")
+    page.get_by_text("Only diagnostics: 1 stream").click()
+    expect(card(page, "sink").locator(".head strong")).to_have_text("wet")
+    expect_marked(page.locator("main"))
 
 
 @pytest.mark.parametrize(

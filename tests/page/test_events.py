@@ -194,3 +194,24 @@ def test_a_list_that_reaches_removed_events_says_so(page, visit, store) -> None:
     expect(types(page).last).to_have_text("paid-5")
     expect(gap).to_be_visible()
     check_view(page, "events-gap")
+
+
+def test_a_long_number_is_charted_under_its_own_name(page, visit, node, store_name) -> None:
+    data = {"big": 12345678901234567890, "all": [12345678901234567891]}
+    node.call("POST", f"/v1/stores/{store_name}/streams/till", [{"event_type": "counted", "data": data}])
+    visit("event?stream=till&version=0")
+    expect(page.locator("a[href^='#/chart']")).to_have_text(["big", "all.0"])
+    follow(page, "big")
+    expect(page.locator(".chart strong")).to_have_text("1.235e+19")
+
+
+def test_every_later_page_leads_back_to_the_first(page, visit, store) -> None:
+    store.streams.append("till", ANY_VERSION, [NewEvent("paid", {}), NewEvent("closed", {})])
+    for view, back, newest in (
+        ("events?after=2", "Newest events", "closed"),
+        ("stream?id=till&from=0", "Newest events", "closed"),
+        ("streams?after=till", "First page", "till"),
+    ):
+        visit(view)
+        follow(page, back)
+        expect(page.get_by_role("link", name=newest)).to_be_visible()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from playwright.sync_api import expect
 
-from tests.support.fixtures.page import follow, press
+from tests.support.fixtures.page import follow
 
 
 def test_the_first_view_transfers_less_than_150_kb(page, visit) -> None:
@@ -30,7 +30,7 @@ def test_a_view_opens_when_the_node_is_back(page, visit, expected_errors) -> Non
     expect(page.get_by_role("heading", name="Events", level=1)).to_be_visible()
     page.route("**/page/**", lambda route: route.abort("connectionrefused"))
     follow(page, "Streams")
-    expect(page.get_by_role("alert")).to_contain_text("This view opens when it is back")
+    expect(page.get_by_role("alert")).to_contain_text("This opens when it is back")
     page.unroute("**/page/**")
     expect(page.get_by_role("heading", name="Streams", level=1)).to_be_visible()
 
@@ -39,7 +39,8 @@ def test_a_view_of_another_release_is_not_mixed_into_the_page(page, visit) -> No
     visit("events")
     expect(page.get_by_role("heading", name="Events", level=1)).to_be_visible()
     page.route("**/page/main.js", lambda route: route.fulfill(headers={"Shoal-Page-Digest": "new"}), times=1)
+    page.evaluate("window.isFirstLoad = true")
     follow(page, "Streams")
     expect(page.get_by_role("alert")).to_contain_text("The node was updated")
-    press(page, "Reload")
     expect(page.get_by_role("heading", name="Streams", level=1)).to_be_visible()
+    assert not page.evaluate("window.isFirstLoad")

@@ -165,3 +165,26 @@ def test_an_admin_makes_a_token_that_a_tablet_remembers_until_it_is_revoked(
         expect(tab.get_by_text("An admin can connect an MQTT broker")).to_be_visible()
     revoke(0)
     expect(page.get_by_role("alert")).to_contain_text("last admin")
+
+
+def test_a_limited_token_is_told_what_it_cannot_see_and_is_offered_no_tokens(own_node, page) -> None:
+    own_node.call("PUT", "/v1/subscriptions/billing", {"type": "all"})
+    token = TokenFile(own_node.data_dir).add("read", streams=["bed-*"])
+    until_token_required(page, own_node)
+    sign_in(page, own_node, token)
+    for view in ("Events", "Now", "Streams", "Subscriptions"):
+        follow(page, view)
+        expect(page.locator("h1")).to_have_text(view)
+        expect(page.locator("main")).to_contain_text("bed-*. The store may have others.")
+    expect(page.locator("main")).not_to_contain_text("There are no subscriptions")
+    page.goto(f"{own_node.url}/#/tokens")
+    expect(page.locator("main")).to_contain_text("sign in with an admin's token")
+    expect(page.locator("main button")).to_have_count(0)
+
+
+def test_the_links_of_a_phone_are_high_enough_for_a_finger(page, visit, store) -> None:
+    store.streams.append("tank", ANY_VERSION, [NewEvent("measured", {"litres": 4})])
+    page.set_viewport_size({"width": 390, "height": 720})
+    visit("now")
+    expect(page.get_by_role("navigation", name="Time range")).to_be_visible()
+    assert min(each.bounding_box()["height"] for each in page.locator("nav a").all()) >= 44

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from base64 import b64encode
+from hashlib import sha256
 
 from shoal.features.page.files import FILES
 from shoal.model.series.flags import FLAGS
@@ -27,9 +29,15 @@ async def test_every_file_is_served_with_its_policy_and_can_be_cached(tmp_path) 
         for name, content in CONTENTS.items():
             path = "/" if name == "index.html" else f"/page/{name}"
             reply = await node.call("GET", path, headers={"If-None-Match": '"of an earlier release"'})
-            assert reply.body == content
+            scripts = "script-src 'self'"
+            if path == "/":
+                (inline,) = re.findall(rb'<script type="module">(.*?)</script>', reply.body, re.DOTALL)
+                assert inline.startswith(CONTENTS["recovery.js"])
+                scripts += f" 'sha256-{b64encode(sha256(inline).digest()).decode()}'"
+            else:
+                assert reply.body == content
             policy = set(reply.headers["Content-Security-Policy"].split("; "))
-            assert {"default-src 'none'", "script-src 'self'", "frame-ancestors 'none'"} <= policy
+            assert {"default-src 'none'", scripts, "frame-ancestors 'none'"} <= policy
             assert (
                 await node.call("GET", path, headers={"If-None-Match": reply.headers["ETag"]})
             ).status == 304
@@ -58,9 +66,7 @@ async def test_other_sites_may_link_to_the_page_but_not_serve_it_under_their_nam
 async def test_a_node_with_tokens_serves_a_page_that_asks_for_one(tmp_path) -> None:
     await tokens.add(tmp_path, "admin")
     async with running_node(tmp_path) as node:
-        assert (
-            b"<body data-needs-token>" in (await node.call("GET", "/", headers={"Host": "barn.local"})).body
-        )
+        assert b" data-needs-token>" in (await node.call("GET", "/", headers={"Host": "barn.local"})).body
 
 
 async def test_the_page_can_be_switched_off(tmp_path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import zlib
+from base64 import b64encode
 from hashlib import sha256
 from pathlib import Path
 from typing import Final
@@ -20,12 +21,12 @@ FILES: Final = Path(__file__).parent / "static"
 _PATH: Final = re.compile(r"/|/page/(charts/|views/)?[a-z-]{1,40}\.(js|css|svg)")
 
 _MEDIA: Final = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
+_POLICY: Final = (
+    "default-src 'none'; style-src 'self'; img-src 'self'; connect-src 'self'; "
+    "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; script-src 'self'"
+)
 _HEADERS: Final = {
     "Cache-Control": "no-cache",  # browsers revalidate, and so get the new files after an update
-    "Content-Security-Policy": (
-        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
-        "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
-    ),
     "Referrer-Policy": "no-referrer",
     "Vary": "Accept-Encoding",
     "X-Content-Type-Options": "nosniff",
@@ -35,6 +36,17 @@ _HEADERS: Final = {
 
 def _digest_of_files() -> str:
     return sha256(b"".join(file.read_bytes() for file in sorted(FILES.rglob("*.*")))).hexdigest()[:16]
+
+
+def _document(digest: str, *, needs_token: bool) -> tuple[bytes, str]:
+    """Return the page's document, and the hash that allows its one inline script."""
+    # This script recovers when the request for another has failed, so it must not need a request itself.
+    script = (FILES / "recovery.js").read_text("utf-8") + "watchFirstFiles();"
+    # The page learns that it needs a token from its document, so that its first request does not fail.
+    body = f'<body data-digest="{digest}"{" data-needs-token" if needs_token else ""}>'
+    html = (FILES / "index.html").read_text("utf-8").replace("<body>", body)
+    html = html.replace('<script type="module"></script>', f'<script type="module">{script}</script>')
+    return html.encode(), f"'sha256-{b64encode(sha256(script.encode()).digest()).decode()}'"
 
 
 def _accepts_gzip(request: web.BaseRequest) -> bool:
@@ -62,20 +74,26 @@ class PageFiles:
             self._context.browsers.check_host(request)
         if request.method not in {"GET", "HEAD"}:
             raise MethodNotAllowed(["GET", "HEAD"])
-        file = FILES / ("index.html" if path == "/" else path.removeprefix("/page/"))
-        try:
-            content = await asyncio.to_thread(file.read_bytes)
-        except FileNotFoundError as error:
-            raise NotFound(f"the web page has no file {path}") from error
-        # The page learns that it needs a token from its document, so that its first request does not fail.
-        if path == "/" and not is_open:
-            content = content.replace(b"<body>", b"<body data-needs-token>")
         self._digest = self._digest or await asyncio.to_thread(_digest_of_files)
+        file = FILES / ("index.html" if path == "/" else path.removeprefix("/page/"))
+        policy = _POLICY
+        if path == "/":
+            content, script_hash = await asyncio.to_thread(_document, self._digest, needs_token=not is_open)
+            policy += f" {script_hash}"
+        else:
+            try:
+                content = await asyncio.to_thread(file.read_bytes)
+            except FileNotFoundError as error:
+                raise NotFound(f"the web page has no file {path}") from error
         compressed = _accepts_gzip(request)
         etag = sha256(content).hexdigest()[:16] + ("-gzip" if compressed else "")
         # The digest covers all files. If it changes, a page that was loaded before an update notices that it would mix
         # the scripts of two releases.
-        headers = _HEADERS | {"ETag": f'"{etag}"', "Shoal-Page-Digest": self._digest}
+        headers = _HEADERS | {
+            "ETag": f'"{etag}"',
+            "Shoal-Page-Digest": self._digest,
+            "Content-Security-Policy": policy,
+        }
         if any(known.value == etag for known in request.if_none_match or ()):
             return web.Response(status=304, headers=headers)
         if compressed:

@@ -70,7 +70,7 @@ class _Start(NamedTuple):
     """The store's head and descriptions when a pass began."""
 
     head: int
-    index: DescriptionIndex
+    descriptions: DescriptionIndex
 
 
 class Attention:
@@ -112,7 +112,7 @@ class Attention:
         since = (
             previous.head
             if previous
-            and previous.index is start.index
+            and previous.descriptions is start.descriptions
             and 0 <= start.head - previous.head <= _SEARCHED_EVENTS
             else None
         )

@@ -26,7 +26,7 @@ export class Problem extends Error {
 	constructor(fields) {
 		super(fields.detail[0].toUpperCase() + fields.detail.slice(1));
 		this.fields = fields;
-		this.retryable = fields.code === "unreachable" || fields.retryable;
+		this.retryable = ["unreachable", "internal-error"].includes(fields.code) || fields.retryable;
 	}
 }
 
@@ -59,7 +59,9 @@ export async function request(method, path, { query, body, reviver, signal, time
 		clearTimeout(timer);
 		signal?.removeEventListener("abort", abort);
 	}
-	if (response.ok) return text ? JSON.parse(text, reviver) : null;
+	// A hotspot or a proxy may respond with a page of its own.
+	if (response.ok && !response.headers.get("Content-Type")?.startsWith("text/html"))
+		return text ? JSON.parse(text, reviver) : null;
 	if (response.status === 401 && session.access)
 		signOut("The node no longer accepts this session. Enter a valid token.");
 	if (response.headers.get("Content-Type") === "application/problem+json") throw new Problem(JSON.parse(text));

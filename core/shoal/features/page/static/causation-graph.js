@@ -2,23 +2,24 @@
 
 import { inStore, read } from "./api.js";
 import { h } from "./dom.js";
-import { badge, card, hint, link, problem, text, warning } from "./widgets.js";
+import { region } from "./polling.js";
+import { badge, card, hint, link, text, warning } from "./widgets.js";
 
 const SHOWN_EVENTS = 200;
 
-/** A card with the graph of `event`, or null if it has neither a cause nor effects. */
+/** A card with the graph of `event`. It is empty if that has neither a cause nor effects. */
 export async function causationCard(event) {
+	const element = region(() => graphCard(event));
+	await element.refresh();
+	return element;
+}
+
+async function graphCard(event) {
 	const path = inStore("events", event.event_id, "graph");
-	const title = "Causes and effects";
-	let graph;
-	try {
-		graph = await read(path, { stream: event.stream_id, limit: SHOWN_EVENTS });
-	} catch (error) {
-		return card(title, problem(error));
-	}
+	const graph = await read(path, { stream: event.stream_id, limit: SHOWN_EVENTS });
 	if (graph.edges.length === 0 && !graph.truncated && graph.missing_cause === null) return null;
 	return card(
-		title,
+		"Causes and effects",
 		graph.cycle && warning("The causes form a cycle, which was not followed."),
 		graph.truncated && hint("The graph is too large, so some events are not shown. `shoal trace` shows more."),
 		graph.missing_cause !== null && hint("No readable event has the id of the cause ", text(graph.missing_cause), "."),

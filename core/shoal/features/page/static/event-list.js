@@ -5,11 +5,10 @@ import { h, patch } from "./dom.js";
 import { eventMs } from "./fields.js";
 import { count, number } from "./format.js";
 import { onEvents } from "./live.js";
-import { coalesced, pause } from "./polling.js";
+import { recovering } from "./recovery.js";
 import { badge, button, card, hint, link, problem, row, stack, table, tableRows, text, time } from "./widgets.js";
 
 export const PAGE_EVENTS = 25;
-const RETRY_MS = 2000;
 const MAX_REQUESTS = 20;
 const GAP = "Events may be missing here, because retention or scavenging has removed some.";
 
@@ -55,10 +54,11 @@ async function readSince(path, query, known) {
 
 /**
  * The events that `path` returns for `query`. Without `query.after`, the table follows new events.
- * `olderLink` makes the link to the events before a position, and `empty` explains what to do if there are none.
+ * `pageAt` gives the view and the parameters that show the events before a position, or the newest for null.
+ * `empty` explains what to do if there are none.
  * Without `empty`, the list is hidden until it has an event or an error.
  */
-export function eventList({ path, query, olderLink, empty }, signal) {
+export function eventList({ path, query, pageAt, empty }, signal) {
 	const element = table(EVENT_COLUMNS, []);
 	const [body] = element.tBodies;
 	const footer = stack(hint("Searching…"));
@@ -83,23 +83,25 @@ export function eventList({ path, query, olderLink, empty }, signal) {
 		while (body.rows.length > positions.length) body.deleteRow(-1);
 	}
 
-	const update = coalesced(async () => {
-		if (signal.aborted || paused) return;
-		try {
-			show(await readSince(path, query, head));
-			const nothing =
-				next > 1 ? `Nothing was found so far, and ${count(next - 1, "older event")} remain to be searched.` : empty;
-			const gap = removed > 0 && removed >= next && hint(GAP);
-			patch(footer, !positions.length && hint(nothing), gap, next > 1 && olderLink(next));
-			whole.hidden = !empty && !positions.length;
-		} catch (error) {
-			whole.hidden = false;
-			patch(footer, problem(error));
-			if (error.retryable || head > 0) update();
-			head = 0; // the store may have been restored to an earlier position
-			await pause(RETRY_MS);
-		}
+	async function readNew() {
+		if (paused) return;
+		show(await readSince(path, query, head));
+		const nothing =
+			next > 1 ? `Nothing was found so far, and ${count(next - 1, "older event")} remain to be searched.` : empty;
+		const gap = removed > 0 && removed >= next && hint(GAP);
+		const newest = query.after && link(...pageAt(null), "Newest events");
+		const older = next > 1 && link(...pageAt(next), "Older events");
+		patch(footer, !positions.length && hint(nothing), gap, (newest || older) && row(newest, older));
+	}
+
+	const update = recovering(signal, readNew, (error) => {
+		whole.hidden = !error && !empty && !positions.length;
 		element.hidden = !positions.length;
+		if (!error) return;
+		patch(footer, problem(error));
+		// The store may have been restored to an earlier position, so that it refuses the known one.
+		if (head > 0 && !error.retryable) update();
+		head = 0;
 	});
 
 	function togglePause({ target }) {

@@ -16,9 +16,14 @@ export function keysOf(field) {
 const DECIMAL = /^[ \t\r\n]*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?[ \t\r\n]*$/;
 const NUMBER_CHARACTERS = 64;
 
+/** Whether `read` has kept a number as raw JSON, because a double would round it. */
+const isLongNumber = (value) => JSON.isRawJSON?.(value);
+const hasMembers = (value) => value && typeof value === "object" && !isLongNumber(value);
+
 /** Convert a value to a number or null, like the node does. */
 function asNumber(value) {
-	const plain = value?.$sum !== undefined && Object.keys(value).length === 1 ? value.$sum : value;
+	const sum = value?.$sum !== undefined && Object.keys(value).length === 1 ? value.$sum : value;
+	const plain = isLongNumber(sum) ? Number(sum.rawJSON) : sum;
 	const written = typeof plain === "string" && plain.length <= NUMBER_CHARACTERS && DECIMAL.test(plain);
 	const number = written || typeof plain === "boolean" ? Number(plain) : plain;
 	return Number.isFinite(number) ? number : null;
@@ -26,7 +31,7 @@ function asNumber(value) {
 
 // Strings and arrays have properties, such as `length`, that are not part of the data.
 export const member = (value, key) =>
-	value && typeof value === "object" && Object.prototype.propertyIsEnumerable.call(value, key) ? value[key] : null;
+	hasMembers(value) && Object.prototype.propertyIsEnumerable.call(value, key) ? value[key] : null;
 
 /** The value in a field, or null. A name with dots may also be a single key. */
 export const valueAt = (data, field) =>
@@ -41,8 +46,7 @@ export function numericFields(data, limit = 100) {
 		if (found.length === limit) return;
 		if (keys.length && asNumber(value) !== null)
 			found.push(keys.every((key) => /^[^./]+$/.test(key)) ? keys.join(".") : pointer(keys));
-		else if (value && typeof value === "object")
-			for (const [key, each] of Object.entries(value)) visit(each, [...keys, key]);
+		else if (hasMembers(value)) for (const [key, each] of Object.entries(value)) visit(each, [...keys, key]);
 	}
 	visit(data, []);
 	return found;

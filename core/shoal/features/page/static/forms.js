@@ -1,7 +1,9 @@
 // Forms, and dialogs that explain an action before it runs.
 
-import { h } from "./dom.js";
+import { session } from "./api.js";
+import { h, patch } from "./dom.js";
 import { day, timeOfDay, visible } from "./format.js";
+import { recovering } from "./recovery.js";
 import { button, problem, row, stack } from "./widgets.js";
 
 let fields = 0;
@@ -72,6 +74,30 @@ function showAt(control, error) {
 	};
 }
 
+/** Remove the spaces that a phone's keyboard or a paste leaves around a text. A given or suggested one may need them. */
+export function trimmed({ value, defaultValue, list }) {
+	const isOffered = value === defaultValue || [...(list?.options ?? [])].some((each) => each.value === value);
+	return isOffered ? value : value.trim();
+}
+
+/** Put an error of the node into the form's words. A control's `data-api` is its name in the API, if that differs. */
+function inWordsOf({ elements }, error) {
+	if (!error.fields) return error;
+	const labelled = [...elements].filter(({ labels }) => labels?.length);
+	const controlOf = (name) => labelled.find((each) => (each.dataset.api ?? each.name) === name);
+	const labelOf = (control) => `“${control.labels[0].textContent}”`;
+	const pointer = error.fields.pointer ?? "";
+	const control = controlOf(pointer.split("/").findLast((step) => /\D/.test(step)));
+	const message = error.message.replace(/`(\w+)`/g, (code, name) =>
+		controlOf(name) ? labelOf(controlOf(name)) : code,
+	);
+	if (!control) return new Error(message);
+	return new FieldError(
+		control.name,
+		pointer.startsWith("/") ? message.replaceAll(pointer, labelOf(control)) : message,
+	);
+}
+
 /** A form that calls `submit` with its values, and shows any error. */
 export function form(content, action, submit, ...otherButtons) {
 	const submitButton = h("button", { type: "submit" }, action);
@@ -83,9 +109,12 @@ export function form(content, action, submit, ...otherButtons) {
 		submitButton.setAttribute("aria-disabled", "true"); // `disabled` would take the focus away
 		errors.replaceChildren();
 		clearField?.();
+		for (const input of event.target.querySelectorAll("input:not([type]), input[type=search]"))
+			input.value = trimmed(input);
 		try {
 			await submit(Object.fromEntries(new FormData(event.target)));
-		} catch (error) {
+		} catch (thrown) {
+			const error = inWordsOf(event.target, thrown);
 			const control = error.field && event.target.elements.namedItem(error.field);
 			if (control) clearField = showAt(control, error);
 			else errors.append(problem(error));
@@ -121,6 +150,27 @@ export function openDialog(title, content, action, submit) {
 	document.body.append(dialog);
 	dialog.showModal();
 	return dialog;
+}
+
+/** Open a dialog that needs data or a script first. `prepare` gets those, and returns a function that opens it. */
+export function openWhenReady(title, prepare) {
+	const [wanted, errors] = [new AbortController(), stack()];
+	const signal = AbortSignal.any([wanted.signal, session.view.signal]);
+	let waiting = null;
+	async function work() {
+		const open = await prepare();
+		if (signal.aborted) return;
+		waiting?.remove();
+		if (!document.querySelector("dialog")) open(); // not twice after a double click
+	}
+	function report(error) {
+		if (!error) return;
+		patch(errors, problem(error));
+		if (document.querySelector("dialog")) return;
+		waiting = openDialog(title, errors, "Close", () => {});
+		waiting.addEventListener("close", () => wanted.abort());
+	}
+	recovering(signal, work, report)();
 }
 
 /** A button that explains `act` and asks for confirmation. */

@@ -94,6 +94,7 @@ function subscribe(port, source) {
 
 function serve(port) {
 	port.onmessage = ({ data }) => subscribe(port, data);
+	port.postMessage({ events: [], gap: false }); // the tab waits for this sign of life
 }
 
 if ("onconnect" in self) self.onconnect = ({ ports }) => serve(ports[0]);

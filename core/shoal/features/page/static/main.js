@@ -1,17 +1,16 @@
 // Signs in, and shows the view that the URL names.
 
 import { get, hasGlobalRole, queryString, session, signOut } from "./api.js";
+import { watchAttention } from "./attention.js";
 import { patch } from "./dom.js";
 import { select } from "./forms.js";
-import { loadSection, NeedsReload } from "./loading.js";
-import { pause } from "./polling.js";
-import { watchStatus } from "./status.js";
-import "./views/now.js"; // usually the first view
+import { loadModule } from "./loading.js";
+import { recovering } from "./recovery.js";
 import { signIn } from "./sign-in.js";
+import { watchStatus } from "./status.js";
 import { showInTab } from "./tab.js";
+import * as now from "./views/now.js"; // usually the first view
 import { button, heading, hint, link, problem, stack } from "./widgets.js";
-
-const RETRY_MS = 2000;
 
 // A view is a function of the URL's parameters and a signal that is aborted when the user leaves the view.
 // Each section's module exports these views with the suffix `View`.
@@ -31,42 +30,43 @@ const SECTIONS = {
 
 const main = document.querySelector("main");
 
-/** Return the result of `attempt`, or undefined after a permanent error. Every error is shown. */
-async function withRetries(attempt, signal) {
-	while (!signal.aborted) {
-		try {
-			return await attempt();
-		} catch (error) {
-			const reload = error instanceof NeedsReload && button("Reload", () => location.reload());
-			if (!signal.aborted) main.replaceChildren(stack(heading("This cannot be shown"), problem(error), reload));
-			if (!error.retryable) return;
-			await pause(RETRY_MS);
-		}
-	}
-}
+let visit = new AbortController();
 
-async function showView(event) {
+// A witness, or a node that has not joined its cluster yet, has no readings to show.
+const hasReadings = () => !hasGlobalRole("read") || session.info.stores.length > 0;
+
+const showFailure = (error) => main.replaceChildren(stack(heading("This cannot be shown"), problem(error)));
+
+function showView(event) {
+	visit.abort();
+	visit = new AbortController();
 	session.view.abort();
-	session.view = new AbortController();
-	const { signal } = session.view;
 	const [, name, query] = location.hash.match(/^#\/(\w+)(.*)/) ?? [];
 	const named = Object.keys(SECTIONS).find((each) => SECTIONS[each].includes(name));
-	// A witness, or a node that has not joined its cluster yet, has no readings to show.
-	const section = named ?? (hasGlobalRole("read") && !session.info.stores.length ? "cluster" : "now");
+	const section = named ?? (hasReadings() ? "now" : "cluster");
+	const { signal: left } = visit;
 	async function render() {
-		const view = (await loadSection(section))[`${named ? name : section}View`];
-		return !signal.aborted && view(Object.fromEntries(new URLSearchParams(query)), signal);
+		const module = section === "now" ? now : await loadModule(section);
+		if (left.aborted) return;
+		session.view = new AbortController();
+		const parameters = Object.fromEntries(new URLSearchParams(query));
+		const content = await module[`${named ? name : section}View`](parameters, session.view.signal);
+		if (!left.aborted) main.replaceChildren(stack(content));
+	}
+	function report(error) {
+		if (error) {
+			session.view.abort(); // what the failed attempt has started must not run beside the next one
+			showFailure(error);
+		}
+		showInTab({ view: `${main.querySelector("h1").textContent} · ${session.info.node.node_id} · shoal` });
+		if (event) main.querySelector("h1").focus(); // so that screen readers announce the new view
 	}
 	for (const entry of document.querySelectorAll("header nav a")) {
 		entry.ariaCurrent = entry.hash === `#/${section === "retention" ? "streams" : section}` ? "page" : null;
 	}
 	document.querySelector("dialog")?.close();
 	main.replaceChildren(hint("Loading…"));
-	const content = await withRetries(render, signal);
-	if (signal.aborted) return;
-	if (content) main.replaceChildren(stack(content));
-	showInTab({ view: `${main.querySelector("h1").textContent} · ${session.info.node.node_id} · shoal` });
-	if (event) main.querySelector("h1").focus(); // so that screen readers announce the new view
+	recovering(left, render, report)();
 }
 
 function showHeader() {
@@ -98,12 +98,11 @@ async function openSession() {
 	const { stores } = session.info;
 	session.store =
 		new URLSearchParams(location.search).get("store") ?? (stores.includes("main") ? "main" : (stores[0] ?? "main"));
-	return session;
-}
-
-if (await withRetries(openSession, session.view.signal)) {
 	showHeader();
 	addEventListener("hashchange", showView);
 	showView();
 	watchStatus(document.querySelector("#status"));
+	if (hasReadings()) watchAttention(document.querySelector("#status"));
 }
+
+recovering(null, openSession, (error) => error && showFailure(error))();

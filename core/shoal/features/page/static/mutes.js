@@ -8,13 +8,20 @@ import { button, hint, text, time, whole } from "./widgets.js";
 const UNITS_MS = { minutes: 60_000, hours: 3_600_000, days: 86_400_000 };
 const LONGEST_DAYS = 30;
 
+/** What an alarm fires for. A subject with several detectors or sensors has an incident for each `part`. */
+export const incidentsOf = ({ name, firing }) =>
+	firing
+		.flatMap((each) => each.parts?.map((part) => ({ subject: each.subject, since: each.since, ...part })) ?? each)
+		.map((each) => ({ ...each, alarm: name }));
+
 /** Mutes the `incident` of the alarm `name`, or without one the whole alarm. */
 export function muteButton(name, incident, refresh) {
 	async function mute({ amount, unit }) {
 		const for_ms = Math.round(amount * UNITS_MS[unit]);
 		if (for_ms < 1 || for_ms > LONGEST_DAYS * UNITS_MS.days)
 			throw new FieldError("amount", `Enter a time of more than 0, and at most ${LONGEST_DAYS} days.`);
-		await request("PUT", inStore("alarms", name, "mute"), { body: { for_ms, subject: incident?.subject } });
+		const body = { for_ms, subject: incident?.subject, part: incident?.part };
+		await request("PUT", inStore("alarms", name, "mute"), { body });
 		await refresh();
 	}
 	const units = Object.keys(UNITS_MS).map((unit) => [unit, unit]);

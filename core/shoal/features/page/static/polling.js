@@ -1,6 +1,8 @@
 // Keeps parts of the page up to date. Each part has at most one request in flight.
 
+import { session } from "./api.js";
 import { patch } from "./dom.js";
+import { recovering } from "./recovery.js";
 import { hint, problem, stack } from "./widgets.js";
 
 export const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
@@ -19,27 +21,25 @@ export async function repeat(signal, pauseMs, step, { whileHidden } = {}) {
 	}
 }
 
-/** Wrap `work` so that any number of calls during a run cause one more run. */
-export function coalesced(work) {
-	let running = null;
-	let pending = false;
-	async function run() {
-		while (pending) {
-			pending = false;
-			await work();
-		}
-	}
-	return () => {
-		pending = true;
-		running ??= run().finally(() => (running = null));
-		return running;
-	};
+/** Run `work`, and then pause so that it takes only about 10 % of the time on a busy store. */
+export async function sparingly(work) {
+	const startedMs = performance.now();
+	await work();
+	await pause(Math.min(10 * (performance.now() - startedMs), 10_000));
 }
 
-/** An element whose method `refresh` shows the result of `render`, or its error. */
+/** An element whose method `refresh` runs `work`. It is empty, unless that has failed and has not recovered yet. */
+export function task(signal, work) {
+	const element = stack();
+	element.refresh = recovering(signal, work, (error) => patch(element, error && problem(error)));
+	return element;
+}
+
+/** An element whose method `refresh` shows the result of `render`, or its error until that has passed. */
 export function region(render) {
 	const element = stack(hint("Loading…"));
-	element.refresh = coalesced(async () => patch(element, await render().catch(problem)));
+	const show = async () => patch(element, await render());
+	element.refresh = recovering(session.view.signal, show, (error) => error && patch(element, problem(error)));
 	return element;
 }
 

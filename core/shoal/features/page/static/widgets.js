@@ -1,6 +1,6 @@
 // The elements that the views are made of.
 
-import { queryString } from "./api.js";
+import { queryString, session } from "./api.js";
 import { h } from "./dom.js";
 import { count, dateTime, visible } from "./format.js";
 
@@ -43,6 +43,18 @@ export const stack = (...content) => h("div", { class: "stack" }, content);
 export const cards = (...content) => h("div", { class: "cards" }, content);
 export const card = (title, ...content) => h("section", { class: "card" }, title && h("h2", {}, title), content);
 export const heading = (title, ...controls) => row(h("h1", { tabindex: -1 }, title), controls);
+
+/** Links to the first page of a list, if `parameters.after` names a later one, and to the page after `next`. */
+export function pageLinks(view, parameters, next, nextLabel) {
+	const to = (label, after) => link(view, { ...parameters, after }, label);
+	const links = [parameters.after && to("First page", null), next != null && to(nextLabel, next)].filter(Boolean);
+	return links.length > 0 && row(links);
+}
+
+/** Says that a list may lack `things`, if the token is only for some streams. */
+export const tokenLimit = (things = "the streams") =>
+	session.access.streams.length > 0 &&
+	hint(`This token sees only ${things} `, text(session.access.streams.join(", ")), ". The store may have others.");
 
 /** Labelled values. Those that are null or false are left out. */
 export function facts(values) {

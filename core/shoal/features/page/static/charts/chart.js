@@ -1,10 +1,12 @@
 // A live chart of lines, of a counter's bars or of bands of states. Mouse, touch and the arrow keys move its cursor.
 
+import { session } from "../api.js";
 import { h, patch } from "../dom.js";
 import { eventMs } from "../fields.js";
 import { count, dateTime, duration, visible } from "../format.js";
 import { onEvents } from "../live.js";
-import { coalesced, repeat } from "../polling.js";
+import { repeat } from "../polling.js";
+import { coalesced, recovering } from "../recovery.js";
 import { nodeNowMs, status } from "../status.js";
 import { address, badge, hint, problem, row, stack, text } from "../widgets.js";
 import { alarmsOf } from "./alarms.js";
@@ -85,18 +87,24 @@ export class Chart {
 		this.draw();
 	}
 
-	async load() {
+	load = recovering(
+		session.view.signal,
+		() => this.#read(),
+		(error) => {
+			this.error = error;
+			this.draw();
+		},
+	);
+
+	async #read() {
 		const now = nodeNowMs();
 		const { from = now - this.range, until = now + Math.min(CLOCK_SLACK_MS, this.range / 10) } = this.range;
 		const range = this.range === Infinity ? {} : { from: iso(from), until: iso(until) };
 		try {
 			for (const series of this.series) await series.load(range, this.zoom ? 500 : this.small ? 120 : 240);
-			this.error = null;
-		} catch (error) {
-			this.error = error;
+		} finally {
+			this.#reloadMs = Date.now() + (this.sampled ? nodeNowMs() - now : RELOAD_MS);
 		}
-		this.#reloadMs = Date.now() + (this.sampled || this.error?.retryable ? nodeNowMs() - now : RELOAD_MS);
-		this.draw();
 	}
 
 	/** The given unit, or the one that all lines have. */

@@ -1,12 +1,12 @@
 // The dashboard: charts that the store keeps for every browser. Earlier releases kept "pins" in each browser.
 
 import { hasGlobalRole, inStore, read, request, session } from "../api.js";
-import { h, patch } from "../dom.js";
+import { h } from "../dom.js";
 import { keysOf } from "../fields.js";
 import { count } from "../format.js";
 import { confirmButton, field, labelled, openDialog, select } from "../forms.js";
-import { coalesced, pause, repeat } from "../polling.js";
-import { address, button, cards, hint, notice, problem, row, stack } from "../widgets.js";
+import { pause, repeat, task } from "../polling.js";
+import { address, button, cards, hint, notice, row, stack } from "../widgets.js";
 import { Chart } from "./chart.js";
 
 const POLL_MS = 5000;
@@ -103,12 +103,13 @@ function offerPins(pinned, refresh) {
 }
 
 /**
- * Return the dashboard's `element` and `charts`, and a promise `ready` of its first read. `section` makes the element
- * from its content. The dashboard polls for edits, and calls `changed` with the new charts after each.
+ * Return the dashboard's `element`, `errors` and `charts`, and a promise `ready` of its first read. `section` makes
+ * the element from its content. The dashboard polls for edits, and calls `changed` with the new charts after each.
  */
 export function dashboard(rangeMs, section, changed, signal) {
-	const [content, errors] = [stack(), stack()];
-	const view = { element: section(stack(content, errors)), charts: [] };
+	const content = stack();
+	const view = { element: section(content), charts: [], errors: task(signal, update) };
+	const { refresh } = view.errors;
 	view.element.hidden = true;
 	let [shared, shown] = [[], "[[],[]]"];
 
@@ -125,20 +126,14 @@ export function dashboard(rangeMs, section, changed, signal) {
 		changed(view.charts);
 	}
 
-	const refresh = coalesced(async () => {
-		let failure = null;
-		try {
-			shared = (await read(inStore("dashboard"))).charts;
-			const pinned = pins();
-			const state = JSON.stringify([shared, pinned]);
-			if (state !== shown) build(pinned);
-			shown = state;
-		} catch (error) {
-			if (error.fields?.code !== "unreachable") failure = error; // the header warns of that
-		}
-		patch(errors, failure && problem(failure));
-		view.element.hidden = !view.charts.length && !failure;
-	});
+	async function update() {
+		shared = (await read(inStore("dashboard"))).charts;
+		const pinned = pins();
+		const state = JSON.stringify([shared, pinned]);
+		if (state !== shown) build(pinned);
+		shown = state;
+		view.element.hidden = !view.charts.length;
+	}
 	view.ready = refresh();
 	pause(POLL_MS).then(() => repeat(signal, POLL_MS, refresh));
 	return view;

@@ -7,7 +7,7 @@ import { watchesStreams } from "./alarms.js";
 import { isAgentStream } from "./board.js";
 import { matches, sameField } from "./series.js";
 
-const PAGE_STREAMS = 500;
+export const PAGE_STREAMS = 500;
 const REQUEST_STREAMS = 200;
 const MAX_REQUESTS = 10;
 const MAX_FAMILIES = 50;
@@ -25,7 +25,7 @@ const within = (prefix) => (stream) => stream.stream_id.startsWith(prefix);
 const isPattern = (name) => /[*?]/.test(name);
 
 /** A page of the streams with values, and the prefixes of the families among them. It may take several requests. */
-export async function readSensors({ search, after }) {
+export async function listSensors({ search, after }) {
 	const families = [];
 	const examined = new Set();
 	let streams = [];

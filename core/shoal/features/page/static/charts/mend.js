@@ -4,11 +4,11 @@ import { get, inStore, request } from "../api.js";
 import { h } from "../dom.js";
 import { overrideMs } from "../fields.js";
 import { count, number } from "../format.js";
-import { field, openDialog, timeField } from "../forms.js";
-import { coalesced } from "../polling.js";
+import { field, openDialog, openWhenReady, timeField } from "../forms.js";
+import { region } from "../polling.js";
 import { suggestions } from "../titles.js";
 import { textChange } from "../views/describe-changes.js";
-import { button, hint, problem, row, stack, text, warning } from "../widgets.js";
+import { button, hint, row, stack, text, warning } from "../widgets.js";
 import { sameField } from "./series.js";
 
 const TITLE = "Mend the history";
@@ -17,14 +17,12 @@ const inputOf = (element) => element.querySelector("input");
 const sideBySide = (...content) => h("div", { class: "stack filters" }, content);
 const readingsIn = ({ points }) => points.reduce((sum, point) => sum + point.count, 0);
 
-/** Open the dialog for the stream and the field of `chart`. Errors are shown in the dialog. */
-export async function openMendDialog(chart) {
-	try {
+/** Open the dialog for the stream and the field of `chart`. */
+export function openMendDialog(chart) {
+	openWhenReady(TITLE, async () => {
 		const stored = await get(inStore("overrides"), { stream: chart.series[0].query.stream });
-		if (!document.querySelector("dialog")) edit(chart, stored); // not twice after a double click
-	} catch (error) {
-		openDialog(TITLE, problem(error), "Close", () => {});
-	}
+		return () => edit(chart, stored);
+	});
 }
 
 function edit(chart, { defaults, override }) {
@@ -68,8 +66,10 @@ function edit(chart, { defaults, override }) {
 
 /** An element that shows what `describe` returns or throws, after each `update`. */
 function outcome(describe) {
-	const element = h("div", { role: "status" }, "Counting the readings…");
-	return { element, update: coalesced(async () => element.replaceChildren(await describe().catch(problem))) };
+	const element = region(describe);
+	element.role = "status";
+	element.replaceChildren("Counting the readings…");
+	return { element, update: element.refresh };
 }
 
 function validRange(ends, oninput) {

@@ -35,8 +35,9 @@ export const moreFields = (stream) => stream.omitted_fields > 0 && count(stream.
 export const valueText = ({ kind, value, words = {} }) =>
 	Object.hasOwn(words, value) ? words[value] : kind === "number" ? number(value) : String(value);
 
-/** Whether a field is a detector of a leak, smoke or gas, and its value means danger. An open door is no hazard. */
-export const isDanger = ({ hazard, value, alarm_state }) => Boolean(hazard) && String(value) === alarm_state;
+/** Whether a detector of a leak, smoke or gas reports danger. An open door is no hazard, nor is a diagnostic. */
+export const isDanger = ({ hazard, diagnostic, value, alarm_state }) =>
+	Boolean(hazard) && !diagnostic && String(value) === alarm_state;
 
 export const reportsDanger = ({ fields }) => fields.some(isDanger);
 

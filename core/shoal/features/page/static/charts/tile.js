@@ -2,9 +2,10 @@
 
 import { hasGlobalRole } from "../api.js";
 import { h, patch } from "../dom.js";
+import { editStream } from "../editing.js";
 import { eventMs, numberAt, valueAt } from "../fields.js";
 import { count, qualified, visible } from "../format.js";
-import { badge, firingBadge, link, problem, text } from "../widgets.js";
+import { badge, firingBadge, link, text } from "../widgets.js";
 import { isFiring } from "./alarms.js";
 import { Chart } from "./chart.js";
 import { hasUnknownFlags, isLeftOut, isRetained, readingMs } from "./readings.js";
@@ -44,7 +45,7 @@ export function wholeWords(title) {
 }
 
 /** The warnings of a stream and its fields, such as "low battery". A failed field is named, unless it is the first. */
-export function warningsOf({ fields, incomplete }) {
+function warningsOf({ fields, incomplete }) {
 	// If the first has failed, so have often all others, and their names would fill the tile.
 	const named = fields[0]?.failed ? [] : fields.filter(({ failed }) => failed);
 	const others = fields.filter((each) => !named.includes(each)).map(({ warning }) => warning);
@@ -79,7 +80,6 @@ export class Tile {
 	#charts = new Map();
 	#context;
 	#isOpen = false;
-	#failure = null;
 	stream;
 	/** The group's name, if the tile has to say it because the group has no heading. */
 	group = null;
@@ -170,11 +170,11 @@ export class Tile {
 		this.#fold.hidden = !folded.length;
 		// Indexing concerns most streams at once, so the view mentions it and not each tile.
 		const incomplete = !isIndexing(stream) && incompleteWarning(stream);
-		patch(this.#notes, lateWarning(stream), incomplete, this.#failure && problem(this.#failure));
+		patch(this.#notes, lateWarning(stream), incomplete);
 		const edit = {
 			type: "button",
 			"aria-label": `Edit ${visible(qualified(stream), 200)}`,
-			onclick: () => this.#edit(),
+			onclick: () => editStream(stream.stream_id, this.#context.edited),
 		};
 		patch(
 			this.#actions,
@@ -245,17 +245,6 @@ export class Tile {
 			this.#plots,
 			[...this.#charts.values()].map(({ element }) => element),
 		);
-	}
-
-	async #edit() {
-		try {
-			const { openDescriptionDialog } = await import("../views/describe.js");
-			await openDescriptionDialog(this.stream.stream_id, this.#context.edited);
-			this.#failure = null;
-		} catch (error) {
-			this.#failure = error;
-		}
-		this.draw();
 	}
 }
 

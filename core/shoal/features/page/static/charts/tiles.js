@@ -2,25 +2,21 @@
 
 import { hasGlobalRole } from "../api.js";
 import { h, patch } from "../dom.js";
-import { count, qualified, visible } from "../format.js";
+import { count, visible } from "../format.js";
 import { repeat } from "../polling.js";
 import { status } from "../status.js";
-import { link, stack, text, warning } from "../widgets.js";
 import { isFiring } from "./alarms.js";
 import { noteLatest } from "./readings.js";
-import { reportsDanger } from "./sensors.js";
 import { matches } from "./series.js";
-import { arrange, PHONE, Tile, warningsOf, wholeWords } from "./tile.js";
+import { arrange, PHONE, Tile, wholeWords } from "./tile.js";
 
 const TILE_REM = 17;
 const TICK_MS = 10_000;
-const NAMED_WARNINGS = 5;
 const KEPT_EVENTS = 5000;
 
 const { compare } = new Intl.Collator(undefined, { numeric: true });
 const hasOnlyDiagnostics = ({ fields }) => fields.length > 0 && fields.every(({ diagnostic }) => diagnostic);
-export const isProminent = (stream) =>
-	!stream.hidden && (!hasOnlyDiagnostics(stream) || isFiring(stream) || reportsDanger(stream));
+export const isProminent = (stream) => !stream.hidden && (!hasOnlyDiagnostics(stream) || isFiring(stream));
 
 /** Pairs of a group's name and its streams. The name is "" for those without a group. */
 function grouped(streams) {
@@ -101,21 +97,6 @@ function foldedGrid(title, tileOf, toggled) {
 	return { ...grid, element, show };
 }
 
-/** A battery may have a stream of its own. That is folded away, but its warning must show. */
-function foldedWarnings(streams) {
-	const all = streams.filter((stream) => warningsOf(stream).length);
-	const nameOf = (stream) => qualified(stream, stream.device);
-	const warned = [...new Map(all.map((each) => [`${nameOf(each)} ${warningsOf(each)}`, each])).values()];
-	const named = (stream, index) => [
-		index > 0 && "; ",
-		link("stream", { id: stream.stream_id }, text(nameOf(stream))),
-		": ",
-		text(warningsOf(stream).join(", ")),
-	];
-	const more = warned.length > NAMED_WARNINGS && `; and ${warned.length - NAMED_WARNINGS} more`;
-	return warned.length > 0 && warning(warned.slice(0, NAMED_WARNINGS).map(named), more);
-}
-
 /** The tiles of the view Now. `context` is that of a Tile. */
 export function sensorTiles(context, signal) {
 	const tiles = new Map();
@@ -128,8 +109,7 @@ export function sensorTiles(context, signal) {
 	};
 	const grids = [tileGrid(tileOf), foldedGrid("Only diagnostics", tileOf, draw), foldedGrid("Hidden", tileOf, draw)];
 	const [main, diagnostics, hidden] = grids;
-	const warnings = stack();
-	const element = h("div", { class: "stack sensors" }, warnings, main.element, diagnostics.element, hidden.element);
+	const element = h("div", { class: "stack sensors" }, main.element, diagnostics.element, hidden.element);
 
 	function place() {
 		const rem = Number.parseFloat(getComputedStyle(document.documentElement).fontSize);
@@ -139,7 +119,6 @@ export function sensorTiles(context, signal) {
 	function draw() {
 		const focused = document.activeElement;
 		const folded = streams.filter((each) => !each.hidden && !isProminent(each));
-		patch(warnings, foldedWarnings(folded));
 		main.show(streams.filter(isProminent));
 		diagnostics.show(folded);
 		hidden.show(streams.filter((each) => each.hidden && hasGlobalRole("admin")));

@@ -1,17 +1,21 @@
 // Offers streams by their titles, fields by their labels and states by their words in the form of an alarm.
 
-import { getLocal, inStore } from "../api.js";
+import { getLocal, inStore, session } from "../api.js";
 import { AGE_UNKNOWN, FAILED, valueText } from "../charts/sensors.js";
+import { sameField } from "../charts/series.js";
 import { h, patch } from "../dom.js";
-import { labelled, select } from "../forms.js";
-import { coalesced } from "../polling.js";
+import { labelled, select, trimmed } from "../forms.js";
+import { recovering } from "../recovery.js";
 import { suggestions } from "../titles.js";
-import { button, hint, stack, text, whole } from "../widgets.js";
+import { button, hint, stack, text, warning, whole } from "../widgets.js";
 
 const OFFERED_STREAMS = 1000;
 const PAGE_STREAMS = 100;
 const FIELD_BUTTONS = 8;
 const SAMPLED_STREAMS = 50;
+
+const COUNTER =
+	"This field is a meter's total, which keeps growing. A limit applies to that total, and not to the consumption that the chart's bars show. To hear of a high consumption, choose a field with the power or the flow.";
 
 const unavailable = (what, error) => hint(`No ${what} can be suggested. `, whole(error.message));
 const labelOf = ({ field, label = field, unit }) => (unit ? `${label} (${unit})` : label);
@@ -23,10 +27,11 @@ export function offerChoices(parent) {
 	if (field) offerFields(field, stream, stateChoice(parent));
 }
 
-async function offerStreams(input) {
+function offerStreams(input) {
 	const suggest = suggestions(input);
-	const pairs = [];
-	try {
+	const errors = input.parentElement.appendChild(stack());
+	async function readAll() {
+		const pairs = [];
 		let after = null;
 		do {
 			const { streams, next } = await getLocal(inStore("latest"), { after, limit: PAGE_STREAMS });
@@ -34,9 +39,8 @@ async function offerStreams(input) {
 			pairs.push(...streams.map(({ stream_id, title }) => [stream_id, title]));
 			suggest(pairs);
 		} while (after && pairs.length < OFFERED_STREAMS);
-	} catch (error) {
-		input.after(unavailable("streams", error));
 	}
+	recovering(session.view.signal, readAll, (error) => patch(errors, error && unavailable("streams", error)))();
 }
 
 function explanation(info) {
@@ -88,7 +92,7 @@ function offerFields(input, streamInput, offerStates) {
 	let isOneStream = false; // several have no common value
 
 	function show() {
-		const chosen = fields.find(({ field }) => field === input.value);
+		const chosen = fields.find(({ field }) => sameField(field, trimmed(input)));
 		const choose = (info) =>
 			button(text(labelOf(info)), () => {
 				input.value = info.field;
@@ -105,23 +109,24 @@ function offerFields(input, streamInput, offerStates) {
 					fields.slice(0, FIELD_BUTTONS).map(choose),
 				),
 			chosen && isOneStream && explanation(chosen),
+			chosen?.counter && input.form.elements.above && warning(COUNTER),
 		);
 	}
 
-	const update = coalesced(async () => {
-		const typed = streamInput.value;
+	async function readFields() {
+		const typed = trimmed(streamInput);
 		const query = /[*?]/.test(typed) ? { stream_pattern: typed, limit: SAMPLED_STREAMS } : { stream: typed };
-		try {
-			const streams = typed ? (await getLocal(inStore("latest"), query)).streams : [];
-			const all = streams.flatMap((each) => each.fields);
-			isOneStream = streams.length === 1;
-			fields = all.filter((info, index) => all.findIndex(({ field }) => field === info.field) === index);
-			show();
-		} catch (error) {
-			fields = [];
-			suggest([]);
-			patch(choices, unavailable("fields", error));
-		}
+		const streams = typed ? (await getLocal(inStore("latest"), query)).streams : [];
+		const all = streams.flatMap((each) => each.fields);
+		isOneStream = streams.length === 1;
+		fields = all.filter((info, index) => all.findIndex(({ field }) => field === info.field) === index);
+		show();
+	}
+	const update = recovering(session.view.signal, readFields, (error) => {
+		if (!error) return;
+		fields = [];
+		suggest([]);
+		patch(choices, unavailable("fields", error));
 	});
 	streamInput.oninput = update;
 	input.oninput = show;

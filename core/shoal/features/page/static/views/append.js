@@ -2,13 +2,15 @@
 
 import { get, hasRole, inStore, request } from "../api.js";
 import { h } from "../dom.js";
-import { field, labelled, openDialog } from "../forms.js";
+import { field, labelled, openDialog, trimmed } from "../forms.js";
 import { region } from "../polling.js";
 import { address, button, notice } from "../widgets.js";
 
 const NO_STREAM = -1;
 
-export const appendButton = (stream) => hasRole("append") && button("Append an event", () => openAppendDialog(stream));
+// Only the node appends to its system streams.
+export const appendButton = (stream) =>
+	hasRole("append") && !stream?.startsWith("$") && button("Append an event", () => openAppendDialog(stream));
 
 function openAppendDialog(stream = "") {
 	// The id stays the same for each attempt, so an append whose response was lost is not stored twice.
@@ -24,7 +26,7 @@ function openAppendDialog(stream = "") {
 	check.refresh();
 
 	function oninput({ target }) {
-		stream = target.value;
+		stream = trimmed(target);
 		check.refresh();
 	}
 

@@ -90,7 +90,7 @@ const counterSwitch = (raw, navigate) =>
 
 function alarmButton({ stream, stream_pattern, type, field }) {
 	return button("Make an alarm", () => {
-		openAlarmDialog(() => {}, null, { stream: stream ?? stream_pattern, types: type, field });
+		openAlarmDialog(() => {}, null, { stream: stream ?? stream_pattern, types: type && [type], field });
 	});
 }
 

@@ -2,28 +2,21 @@
 
 import { get, inStore, request } from "../api.js";
 import { h } from "../dom.js";
+import { EDITOR_TITLE } from "../editing.js";
 import { checkbox, labelled, openDialog } from "../forms.js";
-import { loadSection } from "../loading.js";
 import { suggestions } from "../titles.js";
-import { button, hint, link, problem, stack, text } from "../widgets.js";
+import { button, hint, link, stack, text } from "../widgets.js";
 import { orderChanges, resetChanges, textChange } from "./describe-changes.js";
 
 export const hasStyleSheet = true;
 
-const TITLE = "How to show this stream";
 const NAME_CHARACTERS = 80;
 const UNIT_CHARACTERS = 16;
 
-/** Open the editor for the stream `id`, and call `onSaved` after a change. Errors are shown in the dialog. */
-export async function openDescriptionDialog(id, onSaved) {
+/** Read what the editor of the stream `id` needs, and return a function that opens it. */
+export async function prepareEditor(id, onSaved) {
 	const [path, query] = [inStore("overrides"), { stream: id }];
-	let stored, latest;
-	try {
-		[stored, latest] = await Promise.all([get(path, query), get(inStore("latest"), query), loadSection("describe")]);
-	} catch (error) {
-		openDialog(TITLE, problem(error), "Close", () => {});
-		return;
-	}
+	const [stored, latest] = await Promise.all([get(path, query), get(inStore("latest"), query)]);
 	const { defaults, override, groups } = stored;
 	const content = stack();
 	let edited;
@@ -48,7 +41,7 @@ export async function openDescriptionDialog(id, onSaved) {
 		.filter(([, { valid, ignore, reports_every }]) => valid || ignore || reports_every)
 		.map(([field]) => link("chart", { stream: id, field, range: "All" }, "Mended history of ", text(field)));
 	const parts = [hint(text(id)), content, mended, button("Use the defaults", reset)];
-	if (!document.querySelector("dialog")) openDialog(TITLE, parts, "Save", save); // not twice after a double click
+	return () => openDialog(EDITOR_TITLE, parts, "Save", save);
 }
 
 /** An input for a text that is `own` or else `usual`. Emptying it means none if `mayBeNone`, and otherwise the default. */
@@ -80,7 +73,10 @@ function editor(defaults, override, order, groups) {
 			fields: fields.length ? Object.fromEntries(fields) : undefined,
 		});
 	}
-	const parts = [labelled("Title", title.input), groupField, hiddenField, list.element];
+	const hiddenHint = hint(
+		"A hidden detector of a leak, smoke or gas is still watched while it reports. If it is harmless, mark its field as a diagnostic.",
+	);
+	const parts = [labelled("Title", title.input), groupField, hiddenField, hiddenHint, list.element];
 	return { elements: [h("div", { class: "stack describe" }, parts)], changes };
 }
 

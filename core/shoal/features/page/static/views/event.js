@@ -52,10 +52,10 @@ function details(event) {
 
 export function relatedView({ correlation_id, causation_id, after }, signal) {
 	const query = { correlation_id, causation_id, after };
-	const olderLink = (position) => link("related", { ...query, after: position }, "Older events");
+	const pageAt = (position) => ["related", { ...query, after: position }];
 	const empty = `No event has this ${correlation_id ? "correlation_id" : "causation_id"} in its metadata.`;
 	return [
 		heading(correlation_id ? ["Correlation ", text(correlation_id)] : ["Caused by ", text(causation_id)]),
-		eventList({ path: inStore("related"), query, olderLink, empty }, signal),
+		eventList({ path: inStore("related"), query, pageAt, empty }, signal),
 	];
 }

@@ -4,7 +4,7 @@ import { inStore } from "../api.js";
 import { BOARD_PREFIX } from "../charts/board.js";
 import { eventList } from "../event-list.js";
 import { field, searchForm } from "../forms.js";
-import { address, heading, link } from "../widgets.js";
+import { address, heading, link, tokenLimit } from "../widgets.js";
 import { appendButton } from "./append.js";
 
 export { eventView, relatedView } from "./event.js";
@@ -37,14 +37,12 @@ export function eventsView(parameters, signal) {
 		{ ...parameters, readings: readings ? null : "shown" },
 		`${readings ? "Hide" : "Show"} the board's readings`,
 	);
-	const olderLink = (position) => link("events", { ...parameters, after: position }, "Older events");
+	const pageAt = (position) => ["events", { ...parameters, after: position }];
 	return [
 		heading("Events", appendButton(), (readings || hidesReadings) && toggle),
 		searchForm(fields, (values) => location.assign(address("events", { ...values, readings }))),
+		tokenLimit("the events of the streams"),
 		// The node leaves out the board's readings. There is one each second, so a page would transfer thousands.
-		eventList(
-			{ path: inStore("events"), query: { ...query, board_readings: !hidesReadings }, olderLink, empty },
-			signal,
-		),
+		eventList({ path: inStore("events"), query: { ...query, board_readings: !hidesReadings }, pageAt, empty }, signal),
 	];
 }

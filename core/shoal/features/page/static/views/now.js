@@ -1,20 +1,24 @@
-// The first view: the dashboard, a tile for each sensor or else the store's activity, and the board's own readings.
+// The first view: what needs attention, the dashboard, the sensors' tiles or else the store's activity, and the board.
 
 import { hasGlobalRole, session } from "../api.js";
+import { attentionList } from "../attention.js";
 import { BOARD_PREFIX, boardCharts, findBoard, isReading } from "../charts/board.js";
 import { Chart, keepLive } from "../charts/chart.js";
 import { dashboard } from "../charts/dashboard.js";
-import { readSensors, watchedNames } from "../charts/families.js";
+import { watchedNames } from "../charts/families.js";
 import { RANGES, rangeLinks } from "../charts/ranges.js";
+import { readSensors } from "../charts/search.js";
 import { fittingRange, incompleteWarning, isIndexing } from "../charts/sensors.js";
 import { PHONE } from "../charts/tile.js";
 import { isProminent, sensorTiles } from "../charts/tiles.js";
 import { h, patch } from "../dom.js";
 import { select } from "../forms.js";
 import { onEvents } from "../live.js";
-import { coalesced, pause, repeat } from "../polling.js";
+import { loadModule } from "../loading.js";
+import { pause, repeat, sparingly, task } from "../polling.js";
+import { coalesced } from "../recovery.js";
 import { status } from "../status.js";
-import { address, card, cards, heading, hint, link, problem, row, stack, text } from "../widgets.js";
+import { address, card, cards, heading, hint, link, pageLinks, row, stack, text, tokenLimit } from "../widgets.js";
 
 const POLL_MS = 60_000; // changed descriptions do not arrive as live events
 
@@ -37,8 +41,8 @@ export async function nowView(parameters, signal) {
 	const fitsLater = !chosen && !page.streams.length && !parameters.search && !parameters.after;
 	const { shared, sensors, board } = sections(RANGES.get(range), parameters, () => update(), signal);
 	const [ranges, notes, paging] = [row(), stack(), stack()];
-	const activity = optionalSection(async (shown) => (await import("./activity.js")).activity(shown), signal);
-	const welcome = optionalSection(async (shown) => (await import("./welcome.js")).welcome(shown), signal);
+	const activity = optionalSection(async (shown) => (await loadModule("activity")).activity(shown), signal);
+	const welcome = optionalSection(async (shown) => (await loadModule("welcome")).welcome(shown), signal);
 	const label = "Search sensors";
 	const attributes = { type: "search", "aria-label": label, placeholder: label, value: parameters.search, oninput };
 	const search = h("input", attributes);
@@ -53,24 +57,16 @@ export async function nowView(parameters, signal) {
 	}
 
 	// One read at a time, so that a slow response cannot replace that of a later search.
-	const update = coalesced(async () => {
-		if (signal.aborted) return;
-		try {
-			sensors.beginRead();
-			const page = await readSensors(parameters);
-			if (fitsLater && page.streams.length) return dispatchEvent(new Event("hashchange"));
-			await show(page);
-		} catch (error) {
-			patch(notes, problem(error));
-			if (error.retryable) refresh();
-		}
+	const errors = task(signal, async () => {
+		sensors.beginRead();
+		const page = await readSensors(parameters);
+		if (fitsLater && page.streams.length) return dispatchEvent(new Event("hashchange"));
+		await show(page);
 	});
-	// On a busy store, the pauses limit these reads to about 10 % of the time.
+	const update = errors.refresh;
 	const refresh = coalesced(async () => {
 		await pause(1000);
-		const startedMs = performance.now();
-		await update();
-		await pause(Math.min(10 * (performance.now() - startedMs), 10_000));
+		await sparingly(update);
 	});
 	onEvents(signal, ({ events, gap }) => {
 		sensors.add(events);
@@ -93,8 +89,18 @@ export async function nowView(parameters, signal) {
 	// The dashboard is on top, so what is on the screen is known only after it has been read.
 	await Promise.all([show(page), shared.ready]);
 	refresh(); // for the events between the first read and the start of the live ones
-	const parts = [shared.element, notes, sensors.element, paging, activity.element, welcome.element, board.element];
-	return h("div", { class: "stack now" }, heading("Now", search, ranges), parts);
+	const parts = [
+		shared.errors,
+		shared.element,
+		errors,
+		notes,
+		sensors.element,
+		paging,
+		activity.element,
+		welcome.element,
+		board.element,
+	];
+	return h("div", { class: "stack now" }, attentionList(signal), heading("Now", search, ranges), parts);
 }
 
 /** The parts of the view that have charts. Only those on the screen are loaded and kept live, from the top. */
@@ -155,12 +161,12 @@ function familyLinks({ families }) {
 
 function describePage({ streams, next }, parameters) {
 	const { search, after } = parameters;
-	const to = (label, after) => link("now", { ...parameters, after }, label);
 	const isNone = streams.every(({ hidden }) => hidden && !hasGlobalRole("admin"));
 	return [
 		isNone && (search || after || next) && hint(`No stream with values was found${next ? " so far" : ""}.`),
 		isNone && streams.length > 0 && !search && hint("An admin has hidden these sensors. Streams lists them."),
-		(after || next) && row(after && to("First page"), next && to("Next page", next)),
+		pageLinks("now", parameters, next, "Next page"),
+		!streams.length && tokenLimit(),
 	];
 }
 
@@ -173,8 +179,12 @@ function optionalSection(build, signal) {
 		if (isWanted && !shown && !signal.aborted) {
 			const own = new AbortController();
 			shown = own;
-			const content = await build(own.signal);
-			if (!own.signal.aborted) element.replaceChildren(content);
+			const errors = task(own.signal, async () => {
+				const content = await build(own.signal);
+				if (!own.signal.aborted) element.replaceChildren(content);
+			});
+			element.replaceChildren(errors);
+			await errors.refresh();
 		} else if (!isWanted) {
 			shown?.abort();
 			shown = null;
@@ -186,7 +196,7 @@ function optionalSection(build, signal) {
 
 /** The board's own charts, in a section that can be closed. It calls `changed` when it has new charts. */
 function boardSection(rangeMs, parameters, screen, changed, signal) {
-	const [content, errors] = [stack(), stack()];
+	const [content, errors] = [stack(), task(signal, readBoard)];
 	const element = fold("board", "The board", true, stack(content, errors));
 	const isShown = () => element.open && screen.shows(element);
 	let [charts, known] = [[], -1];
@@ -203,18 +213,16 @@ function boardSection(rangeMs, parameters, screen, changed, signal) {
 			!Object.keys(readings[0].data?.temperatures_celsius ?? {}).length && hint("This board reports no temperature."),
 		);
 	}
+	async function readBoard() {
+		const found = await findBoard(parameters.board);
+		if (found.readings.length > known) content.replaceChildren(build(found));
+		known = found.readings.length;
+		changed();
+	}
 	const update = coalesced(async () => {
 		// Two readings are needed to know the interval, and so the rates.
-		if (known >= 2 || !isShown() || signal.aborted) return;
-		try {
-			const found = await findBoard(parameters.board);
-			if (found.readings.length > known) content.replaceChildren(build(found));
-			known = found.readings.length;
-			patch(errors);
-			changed();
-		} catch (error) {
-			patch(errors, problem(error));
-		}
+		if (known >= 2 || !isShown()) return;
+		await errors.refresh();
 		await pause(1000);
 	});
 	onEvents(signal, ({ events, gap }) => (gap || events.some((each) => isReading(each))) && update());

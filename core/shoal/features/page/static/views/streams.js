@@ -5,11 +5,11 @@ import { Chart, keepLive } from "../charts/chart.js";
 import { csvButton } from "../charts/csv.js";
 import { RANGES, rangeLinks } from "../charts/ranges.js";
 import { fieldCharts, fittingRange, incompleteWarning, latestValue, lateWarning } from "../charts/sensors.js";
-import { h, patch } from "../dom.js";
+import { h } from "../dom.js";
+import { editStream } from "../editing.js";
 import { EVENT_COLUMNS, PAGE_EVENTS } from "../event-list.js";
 import { count, duration, number, visible } from "../format.js";
 import { field, labelled, searchForm } from "../forms.js";
-import { loadSection } from "../loading.js";
 import { region } from "../polling.js";
 import { nodeNowMs } from "../status.js";
 import { remarks, titledLink } from "../titles.js";
@@ -22,13 +22,13 @@ import {
 	hint,
 	json,
 	link,
+	pageLinks,
 	payload,
-	problem,
 	row,
-	stack,
 	table,
 	text,
 	time,
+	tokenLimit,
 } from "../widgets.js";
 import { appendButton } from "./append.js";
 
@@ -53,7 +53,7 @@ export async function streamsView({ search, prefix, after }) {
 	const empty =
 		search || prefix
 			? "No stream has that in its name or title. Try a shorter text."
-			: "There are no streams yet. Appending an event creates one.";
+			: `There are no ${after ? "further streams" : "streams yet"}. Appending an event creates one.`;
 	return [
 		heading(
 			["Streams", prefix && text(` ${prefix}*`)],
@@ -61,12 +61,13 @@ export async function streamsView({ search, prefix, after }) {
 			appendButton(),
 		),
 		searchForm(field("Name or title", "search", { type: "search", value: search }), (values) =>
-			location.assign(address("streams", { prefix, search: values.search.trim() })),
+			location.assign(address("streams", { prefix, search: values.search })),
 		),
 		card(
 			null,
 			streams.length ? h("div", { class: "stream-list" }, table(columns, streams)) : !next && hint(empty),
-			next && link("streams", { search, prefix, after: next }, "More streams"),
+			pageLinks("streams", { search, prefix, after }, next, "More streams"),
+			tokenLimit(),
 		),
 	];
 }
@@ -77,19 +78,21 @@ export async function streamView({ id, from, range }, signal) {
 	const [found] = (await latest({ stream: id })).streams;
 	const stream = from ? null : found; // older pages begin with their table
 	const title = (found?.title ?? id) === id ? ["Stream ", text(id, 1024)] : text(found.title);
-	const errors = stack();
 	const plots = stream?.fields.length > 0 && charts(stream, RANGES.has(range) ? range : fittingRange([stream]), signal);
 	const events = card(
 		null,
 		row(h("h2", {}, "History"), link("events", { stream: id }, "Follow live")),
 		history(page.events),
-		page.next !== null && link("stream", { id, from: page.next }, "Older events"),
+		(from || page.next !== null) &&
+			row(
+				from && link("stream", { id }, "Newest events"),
+				page.next !== null && link("stream", { id, from: page.next }, "Older events"),
+			),
 		page.begins_at > 0 && hint(`Events before version ${number(page.begins_at)} were removed.`),
 	);
 	return [
-		heading(title, found && hasGlobalRole("admin") && editButton(id, errors), appendButton(id)),
+		heading(title, found && hasGlobalRole("admin") && editButton(id), appendButton(id)),
 		found && remarks(found),
-		errors,
 		lateWarning(stream),
 		incompleteWarning(stream),
 		plots && hasFewValues(page, stream) ? [events, plots] : [plots, events],
@@ -106,15 +109,7 @@ function hasFewValues({ events, next, begins_at }, { fields }) {
 	return next === null && fields.every((field) => values(field) < CHART_VALUES);
 }
 
-function editButton(id, errors) {
-	const showAgain = () => dispatchEvent(new Event("hashchange"));
-	return button("Edit", () =>
-		loadSection("describe").then(
-			(module) => module.openDescriptionDialog(id, showAgain),
-			(error) => patch(errors, problem(error)),
-		),
-	);
-}
+const editButton = (id) => button("Edit", () => editStream(id, () => dispatchEvent(new Event("hashchange"))));
 
 function charts(stream, range, signal) {
 	const others = fieldCharts(stream);

@@ -1,29 +1,77 @@
 // The progress of subscriptions, and their parked events.
 
-import { get, hasRole, inStore, request } from "../api.js";
+import { get, hasRole, inStore, request, session } from "../api.js";
 import { h } from "../dom.js";
 import { eventLink, PAGE_EVENTS, streamLink } from "../event-list.js";
 import { count, number } from "../format.js";
 import { confirmButton } from "../forms.js";
 import { polled } from "../polling.js";
-import { badge, card, facts, heading, hint, link, row, table, text } from "../widgets.js";
+import {
+	badge,
+	card,
+	facts,
+	finding,
+	heading,
+	hint,
+	link,
+	pageLinks,
+	row,
+	stack,
+	table,
+	text,
+	tokenLimit,
+	warning,
+} from "../widgets.js";
+
+/** The words for the node's findings, the worst first. Parked events have a column of their own. */
+const TROUBLES = {
+	"subscription-stalled": "stalled",
+	"subscription-retrying": "keeps failing",
+	"subscription-lost-events": "lost events",
+};
+
+const isProjection = ({ name }) => name.startsWith("$projection:");
+/** Only its program moves a projection, and only its connector an output. */
+const isMovedByOthers = (stats) => isProjection(stats) || stats.name.startsWith("$output:");
+const unlessProjection = (cell) => (stats) => (isProjection(stats) ? "–" : cell(stats));
+
+/** A leader of release 0.10.0 sends no findings. */
+const withFindings = (stats, findings = []) => ({
+	...stats,
+	findings: findings.filter(({ subject }) => subject === `${session.store}/${stats.name}`),
+});
+const troublesOf = ({ findings }) =>
+	Object.keys(TROUBLES).filter((kind) => findings.some((each) => each.kind === kind));
 
 const PROGRESS = {
 	Lag: ({ lag, uncounted }) => `${uncounted ? "at most " : ""}${count(lag, "event")}`,
-	Consumers: ({ consumers }) => text(consumers.join(", ") || "none", 200),
-	"In flight": ({ in_flight }) => count(in_flight, "event"),
-	Parked: ({ parked }) => (parked ? badge(false, count(parked, "event")) : "none"),
+	Consumers: (stats) => (isProjection(stats) ? "its own program" : text(stats.consumers.join(", ") || "none", 200)),
+	"In flight": unlessProjection(({ in_flight }) => count(in_flight, "event")),
+	Parked: unlessProjection(({ parked }) => (parked ? badge(false, count(parked, "event")) : "none")),
 };
 
-export const subscriptionTable = (subscriptions) =>
-	table({ Name: ({ name }) => link("subscription", { name }, text(name)), ...PROGRESS }, subscriptions);
+/** The table for a response of /v1/subscription-stats. Those in trouble come first. */
+export function subscriptionTable({ subscriptions, findings }) {
+	const named = (stats) =>
+		row(
+			link("subscription", { name: stats.name }, text(stats.name)),
+			troublesOf(stats).map((kind) => badge(false, TROUBLES[kind])),
+		);
+	const all = subscriptions.map((each) => withFindings(each, findings));
+	all.sort((a, b) => Boolean(b.findings.length) - Boolean(a.findings.length));
+	return table({ Name: named, ...PROGRESS }, all);
+}
 
 export function subscriptionsView(_parameters, signal) {
 	const list = polled(signal, 1000, async () => {
-		const { subscriptions } = await get(inStore("subscription-stats"));
-		if (subscriptions.length) return subscriptionTable(subscriptions);
-		return hint(
-			"There are no subscriptions yet. A subscription remembers which events a consumer has processed. `shoal subscribe` makes one.",
+		const stats = await get(inStore("subscription-stats"));
+		const limit = tokenLimit("the subscriptions to a single one of the streams");
+		if (stats.subscriptions.length) return [subscriptionTable(stats), limit];
+		return (
+			limit ||
+			hint(
+				"There are no subscriptions yet. A subscription remembers which events a consumer has processed. `shoal subscribe` makes one.",
+			)
 		);
 	});
 	return [heading("Subscriptions"), card(null, list)];
@@ -37,11 +85,17 @@ export async function subscriptionView({ name, after }, signal) {
 		await content.refresh();
 	}
 	const content = polled(signal, 2000, async () => {
-		const [stats, parked] = await Promise.all([
+		const [stats, parked, { findings }] = await Promise.all([
 			get(`${path}/stats`),
 			get(`${path}/parked`, { after, limit: PAGE_EVENTS }),
+			get(inStore("subscription-stats")),
 		]);
-		return [progressCard(definition, stats, change), parkedCard(stats, parked, change)];
+		const troubles = withFindings(stats, findings).findings.filter(({ kind }) => kind in TROUBLES);
+		return [
+			stack(troubles.map((each) => warning(finding(each)))),
+			progressCard(definition, stats, change),
+			!isProjection(stats) && parkedCard(stats, parked, after, change),
+		];
 	});
 	return [heading(["Subscription ", text(name)]), content];
 }
@@ -54,9 +108,14 @@ function progressCard({ type, selector }, stats, change) {
 			Selects: type === "all" ? "all events" : text(`${type} ${JSON.stringify(selector)}`, 300),
 			Checkpoint: `position ${number(stats.checkpoint)} of ${number(stats.head)}`,
 			...Object.fromEntries(Object.entries(PROGRESS).map(([label, cell]) => [label, cell(stats)])),
-			"Waiting for a retry": count(stats.waiting, "event"),
+			"Waiting for a retry": !isProjection(stats) && count(stats.waiting, "event"),
 		}),
+		isProjection(stats) &&
+			hint(
+				"The program that follows this projection sets the checkpoint, at most once a minute. To rebuild its tables, raise the projection's revision.",
+			),
 		hasRole("append") &&
+			!isMovedByOthers(stats) &&
 			row(
 				confirmButton(
 					"Reset to the beginning",
@@ -72,7 +131,7 @@ function progressCard({ type, selector }, stats, change) {
 	);
 }
 
-function parkedCard(stats, { events, next }, change) {
+function parkedCard(stats, { events, next }, after, change) {
 	if (!stats.parked) return card("Parked events", hint("None. An event is parked when it has no retries left."));
 	const actions = (suffix, what, query) =>
 		row(
@@ -102,7 +161,7 @@ function parkedCard(stats, { events, next }, change) {
 			h("h2", {}, "Parked events"),
 			hasRole("append") && actions(" all", `all parked events (now ${number(stats.parked)})`),
 		),
-		table(columns, events),
-		next !== null && link("subscription", { name: stats.name, after: next }, "More parked events"),
+		events.length ? table(columns, events) : hint("This page has no parked events any more."),
+		pageLinks("subscription", { name: stats.name, after }, next, "More parked events"),
 	);
 }

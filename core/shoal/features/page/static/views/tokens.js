@@ -1,6 +1,6 @@
 // Lists, creates and revokes access tokens.
 
-import { get, request } from "../api.js";
+import { get, hasGlobalRole, request } from "../api.js";
 import { h } from "../dom.js";
 import { confirmButton, field, labelled, openDialog, select } from "../forms.js";
 import { polled } from "../polling.js";
@@ -16,6 +16,8 @@ const ROLES = [
 const label = ({ id, name }) => (name ? `${name} (${id})` : id);
 
 export function tokensView(_parameters, signal) {
+	if (!hasGlobalRole("admin"))
+		return [heading("Tokens"), notice("To see or create tokens, sign in with an admin's token for all streams.")];
 	const outcome = h("div", { role: "status" });
 	async function show(...content) {
 		outcome.replaceChildren(stack(content));

@@ -3,9 +3,10 @@
 import { get, hasGlobalRole, hasRole, inStore, session } from "../api.js";
 import { patch } from "../dom.js";
 import { count } from "../format.js";
-import { field, folded, form } from "../forms.js";
-import { coalesced, repeat } from "../polling.js";
-import { badge, block, button, card, cards, hint, link, notice, problem, row, stack, text } from "../widgets.js";
+import { field, folded, form, openWhenReady } from "../forms.js";
+import { loadModule } from "../loading.js";
+import { repeat, task } from "../polling.js";
+import { badge, block, button, card, cards, hint, link, notice, row, stack, text } from "../widgets.js";
 import { add, brokerAddress, loginFields, withLogin } from "./connector-changes.js";
 import { connectorProblems, discovered } from "./connector-problems.js";
 
@@ -22,29 +23,26 @@ export function welcome(signal) {
 }
 
 function brokerCard(signal) {
-	const [progress, errors] = [stack(), stack()];
+	const progress = stack();
 	const isAdmin = hasGlobalRole("admin");
-	const refresh = coalesced(async () => {
-		try {
-			const { inputs } = await get(inStore("inputs"));
-			patch(progress, inputs.map(describe));
-			patch(errors);
-			element.hidden = !isAdmin && !inputs.length;
-			if (connect) connect.hidden = inputs.length > 0;
-			if (inputs.length) connect?.reset();
-		} catch (error) {
-			patch(errors, problem(error));
-		}
+	const errors = task(signal, async () => {
+		const { inputs } = await get(inStore("inputs"));
+		patch(progress, inputs.map(describe));
+		element.hidden = !isAdmin && !inputs.length;
+		if (connect) connect.hidden = inputs.length > 0;
+		if (inputs.length) connect?.reset();
 	});
-	async function edit(input) {
-		const { openConnectorDialog } = await import("./connector-form.js");
-		if (!document.querySelector("dialog")) openConnectorDialog("input", input, refresh);
-	}
+	const { refresh } = errors;
+	const edit = (input) =>
+		openWhenReady("Edit the input", async () => {
+			const { openConnectorDialog } = await loadModule("connector-form");
+			return () => openConnectorDialog("input", input, refresh);
+		});
 	function describe(input) {
 		const { state } = input.status;
 		// An error that is over would only confuse a newcomer.
 		const status = state === "failing" ? input.status : { ...input.status, last_error: null };
-		const onclick = () => edit(input).catch((error) => patch(errors, problem(error)));
+		const onclick = () => edit(input);
 		return stack(
 			row(text(input.url, 200), badge(state !== "failing", state)),
 			outlook(input),
