@@ -96,7 +96,7 @@ def test_a_user_mutes_an_incident_on_a_phone_and_is_told_again_when_the_mute_end
     assert "freezer is 12" in texts.get(timeout=20)
     confirm(banner, "Mute", "celsius in freezer is 12")
     expect(banner).to_contain_text("muted until")
-    expect(card(page, "warm")).to_contain_text("freezer is muted until")
+    expect(card(page, "warm")).to_contain_text("freezer (celsius) is muted until")
     measure(store, "fridge", celsius=5)
     assert "fridge is 5" in texts.get(timeout=20)
     expect(banner).to_contain_text("fridge")
@@ -110,7 +110,7 @@ def test_a_user_mutes_an_incident_on_a_phone_and_is_told_again_when_the_mute_end
     check_view(page, "mute-form")
     press(dialog, "Mute")
     assert "fridge is 5, above -10, firing since" in texts.get(timeout=20)
-    confirm(page.locator("main .notice", has_text="freezer is muted"), "Unmute", "This mute ends")
+    confirm(page.locator("main .notice", has_text="freezer (celsius) is muted"), "Unmute", "This mute ends")
     assert "freezer is 12, above -10, firing since" in texts.get(timeout=20)
 
 
