@@ -2,11 +2,16 @@
 
 The server, its findings and the requests to the phone are real. The test plays the broker, and makes each alarm poll
 once for every step of the clock.
+
+A phone, radios and a thermometer on the Wi-Fi are healthy all month, so each message about them is false. They report
+between the steps. The alarms also poll at the end of each longer pause, and when a stranger's reading has lasted.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
+from collections import Counter
 from contextlib import AsyncExitStack
 from random import Random
 
@@ -34,18 +39,25 @@ from tests.support.waiting import equal_to, eventually
 
 STEP_MS, DAY, SLOT = 3_600_000, 24, 60
 ROOMS = ("attic", "bath", "hall", "study")
-RUSH = 30  # openings of the door within ten minutes
+RUSH = 30  # openings of the door in a row
 ALARMS = {
     "hot": {"kind": "value", "field": "temperature", "above": 30},
     "warm": {"kind": "value", "stream": "*/freezer", "field": "temperature", "above": -10},
     "overload": {"kind": "value", "field": "power", "above": 3_000},
     "leak": {"kind": "value", "field": "water_leak", "equals": "wet"},
     "door": {"kind": "value", "field": "contact", "equals": "open"},
+    "charging": {"kind": "value", "stream": "*/ha/sensor/*_temperature/state", "field": "value", "above": 50},
     "trouble": {"kind": "problem", "warnings": True},
 }
+# No `problem` alarm tells the target of these.
+WITH_OWN_TARGET = {
+    "thaw": {"kind": "value", "field": "temperature_C", "above": -10},
+    "flat": {"kind": "value", "stream": "*/owntracks/*", "field": "batt", "below": 3},
+}
+THAW_MS = 15 * 60_000
 REMINDING = ("warm", "leak")
 MUTED_STEPS = 4
-POLLING_TASKS = 13  # one for each alarm, the two `silent` ones included, and the surveys of five
+POLLING_TASKS = 19  # one for each alarm, the two `silent` ones included, and the surveys of eight
 BRIDGE = "Zigbee2MQTT (zigbee2mqtt) at 127.0.0.1:1883"
 NEWS = {
     "cut": ([], ["the board was off for up to"]),
@@ -79,12 +91,111 @@ NEWS = {
 # The hours after the start of a cause in which the phone is told that it still lasts.
 REPEATS = {"weekend": [DAY, 2 * DAY], "left off": [MUTED_STEPS, MUTED_STEPS + DAY]}
 
+RADIO, CHEST, TRACKS = "rtl_433/shed/events", "tele/chest/SENSOR", "owntracks/ben/phone"
+HEALTHY = re.compile(r"rtl_433|chest|owntracks|pixel|alarm (thaw|flat|charging)", re.IGNORECASE)
+CHEST_BOUGHT = 20 * DAY  # it reports every minute, and a whole month of that would double the test's time
+DROPS = (1, 2, 3, 4, 5) * 2  # the minutes for which the Wi-Fi is away
+FALSE_ON_0_10_0 = {0: Counter(phone=23)}
+"""The false messages of release 0.10.0 in the month of each seed that was measured. The keeper got none."""
+
+
+class Healthy:
+    """The devices that never fail. Each hour of theirs is a list of minutes, topics and messages."""
+
+    def __init__(self, draw, periods):
+        self.draw = draw
+        self.ids = draw.sample(range(1, 200), 4)  # two freezers, the neighbour's garden, and the one to come
+        self.new_battery = draw.randrange(5 * DAY, 25 * DAY)
+        self.away = {step for cause, steps in periods if cause == "weekend" for step in steps}
+        # A drop near the start or end of a cause would blur which of the two a message is about.
+        busy = {
+            edge + hours
+            for _, steps in periods
+            for edge in (steps.start, steps.stop)
+            for hours in range(-2, 8)
+        }
+        busy |= {step for cause, steps in periods if cause in {"cut", "broker"} for step in steps}
+        steps = draw.sample(sorted({*range(CHEST_BOUGHT + 2, 30 * DAY)} - busy), len(DROPS))
+        self.drops = {
+            step: range(first := draw.randrange(5, 40), first + minutes)
+            for step, minutes in zip(steps, DROPS, strict=True)
+        }
+        self.board_drops = steps[len(DROPS) // 2 :]
+        """In these steps the board loses the Wi-Fi too, and with it the broker."""
+
+    def hour(self, step):
+        drop = self.drops.get(step, ())
+        on_wifi = [
+            *(
+                (minute, CHEST, {"temperature_C": self.frozen()})
+                for minute in range(1, 61)
+                if step >= CHEST_BOUGHT
+            ),
+            *self.phones(step),
+        ]
+        sent = [each for each in on_wifi if each[0] not in drop]
+        sent += [each for each in self.radios(step) if each[0] not in drop or step not in self.board_drops]
+        return sorted(sent, key=lambda each: each[0])
+
+    def frozen(self):
+        return round(self.draw.uniform(-20, -17), 1)
+
+    def radios(self, step):
+        def packet(minute, number, celsius):
+            return (
+                minute,
+                RADIO,
+                {"model": "Nexus-TH", "id": number, "battery_ok": 1, "temperature_C": celsius},
+            )
+
+        draw = self.draw
+        first, second, neighbour, renewed = self.ids
+        for offset, number in ((1, first), (3, second if step < self.new_battery else renewed)):
+            for minute in range(offset, 61, 5):
+                if draw.random() > 0.1:  # the others are lost
+                    yield packet(minute, number, self.frozen())
+        if draw.random() < 1 / 12:
+            heard = draw.randint(1, 55)
+            for minute in (heard, heard + 5)[: draw.randint(1, 2)]:
+                yield packet(minute, neighbour, round(draw.uniform(-5, 8), 1))
+        if draw.random() < 1 / (2 * DAY):  # noise that passes for a packet
+            yield packet(draw.randint(1, 60), draw.randrange(200, 256), round(draw.uniform(-50, 70), 1))
+
+    def phones(self, step):
+        """Both run low by the evening, and are charged at night. They reach the broker only from home."""
+        draw, hour = self.draw, step % DAY
+        is_charging = hour >= 22 or hour < 7
+        is_at_work = step // DAY % 7 < 5 and 9 <= hour < 17
+        if hour < 6 or is_at_work:
+            return
+        percent = {22: 40, 23: 80}.get(hour, 100) if is_charging else 100 - 6 * (hour - 6) - step // DAY % 3
+        for minute in draw.sample(range(1, 61), draw.randint(0, 4)):
+            place = {
+                "lat": 52.52 + draw.gauss(0, 1e-4),
+                "lon": 13.4 + draw.gauss(0, 1e-4),
+                "acc": draw.randint(5, 60),
+            }
+            yield (
+                minute,
+                TRACKS,
+                {"_type": "location", "batt": percent, "bs": 1 + is_charging, "conn": "w"} | place,
+            )
+        if step not in self.away:
+            for minute in draw.sample(range(1, 61), draw.randint(0, 3)):
+                for entity, value in {
+                    "battery_level": percent,
+                    "battery_state": "charging" if is_charging else "discharging",
+                    "battery_temperature": round(draw.uniform(24, 38), 1),
+                }.items():
+                    yield minute, f"ha/sensor/pixel_{entity}/state", {"value": value}
+
 
 class Home:
     def __init__(self, directory, draw):
         self.directory, self.draw, self.clock = directory, draw, FakeClock()
         self.stack, self.sleepers = AsyncExitStack(), []
         self.openings, self.has_shed = 0, True
+        self.heard_ms, self.waits_ms = {}, []
         self.failure = draw.choice([{}, {"temperature": None}, {"temperature": "unavailable"}])
 
     async def sleep(self, _seconds):
@@ -136,18 +247,47 @@ class Home:
             self.sleepers.pop().set()
         await eventually(lambda: len(self.sleepers), equal_to(POLLING_TASKS))
 
+    async def pass_an_hour(self, step, healthy):
+        """Store what the healthy devices send, and poll whenever one of them is most likely to cause a message."""
+        began_ms, drop, sent = self.clock.monotonic_ms(), healthy.drops.get(step, ()), healthy.hour(step)
+        for minute in range(1, 61):
+            now_ms = began_ms + minute * 60_000
+            due = [
+                (topic, data) for at, topic, data in sent if at == minute and self.input.state == "running"
+            ]
+            is_overdue = any(
+                now_ms - self.heard_ms.get((topic, data.get("id")), now_ms)
+                > (THAW_MS if topic == RADIO else 2 * STEP_MS)
+                for topic, data in due
+            )
+            is_waited_out = now_ms >= min(self.waits_ms, default=now_ms + 1)
+            if is_overdue or is_waited_out or (drop and drop.start <= minute <= drop.stop + 1):
+                self.waits_ms = [each for each in self.waits_ms if each > now_ms]
+                await self.poll(now_ms - 12_000 - self.clock.monotonic_ms())
+                await self.poll(6_000)  # this one tells what the surveys of the first have found
+            self.clock.advance(now_ms - self.clock.monotonic_ms())
+            if step in healthy.board_drops and minute in {drop.start, drop.stop}:
+                self.input.failed("no route to host") if minute in drop else self.input.succeeded()
+            for topic, data in due:
+                self.heard_ms[topic, data.get("id")] = now_ms
+                event = NewEvent("message", data, metadata={"topic": topic})
+                await self.store.streams.append(f"home/{topic}", ANY_VERSION, [event])
+                if data.get("temperature_C", -20) > -10:  # the neighbour's garden, or noise
+                    self.waits_ms.append(now_ms + THAW_MS + 60_000)
+        await self.poll()
+
     async def delivered(self):
         await eventually(lambda: not self.outages.may_be_untold())
         await eventually(lambda: not any(each.state.outbox for each in self.alarms._alarms.values()))
 
-    async def send(self, device, *messages, is_wired=False):
+    async def send(self, device, *messages, is_wired=False, apart_us=10**7):
         topic, now_us = f"zigbee2mqtt/{device}", self.clock.wall().epoch_us
         events = [
             NewEvent(
                 "message",
                 data,
                 metadata=None if is_wired else {"topic": topic},
-                occurred_at=now_us + at * 10**7,
+                occurred_at=now_us + at * apart_us,
             )
             for at, data in enumerate(messages, 1 - len(messages))
         ]
@@ -172,7 +312,8 @@ class Home:
             )
         if step % DAY in {7, 17} and "weekend" not in causes:
             count = RUSH if step % (7 * DAY) == 17 else 1
-            sent.append(self.send("porch", *[{"contact": False}, {"contact": True}] * count))
+            # Dated further back, these would be a backlog, which is told in one message.
+            sent.append(self.send("porch", *[{"contact": False}, {"contact": True}] * count, apart_us=10**4))
         if "weekend" in changed or step % 12 == 0:
             sent.append(self.send("cellar", {"water_leak": "weekend" in causes, "battery": 90}))
         for plug in ("washer", "dryer"):
@@ -229,20 +370,23 @@ async def home(tmp_path, monkeypatch):
     # The disk of the machine that runs the test is not the home's.
     monkeypatch.setattr(findings, "_of_board", nothing)
     monkeypatch.setattr(GrowthWatch, "findings", nothing)
-    async with webhook() as made.phone, webhook() as made.program, made.stack:
+    async with webhook() as made.phone, webhook() as made.program, webhook() as made.keeper, made.stack:
         await made.boot()
         made.input.succeeded()
         for name, condition in ALARMS.items():
             await made.set(name, condition, made.phone.as_phone)
+        for name, condition in WITH_OWN_TARGET.items():
+            await made.set(name, condition, made.keeper.url, THAW_MS if name == "thaw" else 0)
         await made.set("quiet", {"kind": "silent", "stream": "*/freezer"}, made.program.url, 2 * STEP_MS)
         await made.set("still", {"kind": "silent", "stream": "*/room/*"}, made.phone.as_phone, 5 * STEP_MS)
         yield made
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)  # eight alarms poll 1,500 times, which takes about a minute
+@pytest.mark.timeout(900)  # eleven alarms poll 2,000 times, which takes about a minute
 async def test_the_phone_hears_of_every_cause_and_of_nothing_else(home):
     periods, heard, before = plan(home.draw), {}, set()
+    healthy = Healthy(Random(f"healthy {FIRST_SEED}"), periods)
     for step in range(30 * DAY):
         causes = {cause for cause, steps in periods if step in steps}
         changed, before = causes ^ before, causes
@@ -264,13 +408,20 @@ async def test_the_phone_hears_of_every_cause_and_of_nothing_else(home):
             home.phone.status = 200
             await home.delivered()
         await home.switch(changed, causes)
-        await home.poll(STEP_MS)
+        await home.pass_an_hour(step, healthy)
         await home.report(step, causes, changed)
         await home.poll()
         await home.delivered()
         for each in home.phone.attempts:
             heard.setdefault(each["id"], (step, each["text"]))
     lines = [(step, line) for step, text in heard.values() for line in text.splitlines()["\n" in text :]]
+    false = [
+        (step, line)
+        for step, line in lines
+        if HEALTHY.search(line) or (step in healthy.board_drops and "input home" in line)
+    ]
+    lines = [each for each in lines if each not in false]
+    kept = {each["id"]: (each["time"], each["text"]) for each in home.keeper.attempts}
     doors = [line.partition(" ")[0] for _, line in lines if "] door: " in line]
     assert doors == ["[firing]", "[over]"] * home.openings
     unexplained = [(step, line) for step, line in lines if "] door: " not in line]
@@ -287,6 +438,9 @@ async def test_the_phone_hears_of_every_cause_and_of_nothing_else(home):
         (step, True) for step in sorted(repeats)
     ]
     assert home.program.attempts == []
+    counts = Counter(phone=len(false), keeper=len(kept))
+    allowed = FALSE_ON_0_10_0.get(FIRST_SEED, counts)
+    assert counts <= allowed, "\n".join(map(str, [counts, *false, *kept.values()]))
 
 
 @pytest.mark.slow
