@@ -250,6 +250,7 @@ class Home:
     async def pass_an_hour(self, step, healthy):
         """Store what the healthy devices send, and poll whenever one of them is most likely to cause a message."""
         began_ms, drop, sent = self.clock.monotonic_ms(), healthy.drops.get(step, ()), healthy.hour(step)
+        lost = self.lost()
         for minute in range(1, 61):
             now_ms = began_ms + minute * 60_000
             due = [
@@ -265,6 +266,7 @@ class Home:
                 self.waits_ms = [each for each in self.waits_ms if each > now_ms]
                 await self.poll(now_ms - 12_000 - self.clock.monotonic_ms())
                 await self.poll(6_000)  # this one tells what the surveys of the first have found
+                lost = self.lost()
             self.clock.advance(now_ms - self.clock.monotonic_ms())
             if step in healthy.board_drops and minute in {drop.start, drop.stop}:
                 self.input.failed("no route to host") if minute in drop else self.input.succeeded()
@@ -274,7 +276,14 @@ class Home:
                 await self.store.streams.append(f"home/{topic}", ANY_VERSION, [event])
                 if data.get("temperature_C", -20) > -10:  # the neighbour's garden, or noise
                     self.waits_ms.append(now_ms + THAW_MS + 60_000)
+            # A real node sees a sensor's return at once, and not at the end of the hour.
+            if any(f"home/{topic}" in lost for topic, _ in due):
+                await self.poll(3_000)
+                lost = self.lost()
         await self.poll()
+
+    def lost(self):
+        return {each.subject for each in self.alarms.findings() if each.kind == "alarm-sensor-lost"}
 
     async def delivered(self):
         await eventually(lambda: not self.outages.may_be_untold())
