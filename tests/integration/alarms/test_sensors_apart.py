@@ -108,6 +108,19 @@ async def test_a_detector_that_sends_only_changes_stays_in_its_incident(shop):
     assert await rounds(shop, 20, {"bath": False}, "device", "flood") == []
 
 
+@pytest.mark.parametrize(
+    ("values", "pause", "told"),
+    [([40] * 3, 30, []), ([40] * 4, 2, ["firing"]), ([20, 40], 30, ["firing"]), ([40] * 9, 12, ["firing"])],
+    ids=["a neighbour", "new and warm", "rare and warming", "slow and always warm"],
+)
+async def test_a_radio_that_is_heard_now_and_then_fires_only_with_some_proof(shop, values, pause, told):
+    await shop.node.set(HOT, 150)
+    heard = await rounds(shop, 4, {11: 20, 54: 20})
+    for value in values:
+        heard += await rounds(shop, 1, {13: value}, pause_s=1) + await rounds(shop, pause, {11: 20, 54: 20})
+    assert states(heard) == told
+
+
 async def test_a_false_decode_does_not_outlast_a_wait(shop):
     await shop.node.set(HOT, 60)
     await rounds(shop, 4, {11: 20, 54: 20})

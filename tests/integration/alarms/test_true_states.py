@@ -430,20 +430,3 @@ async def test_every_real_incident_is_told_and_no_all_clear_is_false(tmp_path, p
     messages = [*play.messages.values()]
     if faults := faults_in(world, messages):
         pytest.fail(story(world, messages, faults), pytrace=False)
-
-
-@pytest.mark.slow
-async def test_two_packets_of_a_neighbour_that_are_hours_apart_are_no_thaw(tmp_path):
-    async with webhook() as phone, clocked_node(tmp_path) as node:
-        condition = {"kind": "value", "field": "temperature_C", "above": -10}
-        rule = {"condition": condition, "for_ms": 15 * 60_000, "notify": [phone.url]}
-        await node.call("PUT", "/v1/alarms/thaw", rule)
-        for minute in range(0, 210, 5):
-            heard = {11: -19, 54: -18} | ({13: 5} if minute in {30, 180} else {})
-            for number, celsius in heard.items():
-                data = {"id": number, "temperature_C": celsius}
-                event = NewEvent("message", data, metadata={"topic": "radio"})
-                await node.store.streams.append("home/radio", ANY_VERSION, [event])
-            await node.poll(10)
-            await node.poll(290)
-    assert [each["text"] for each in phone.attempts] == []

@@ -10,6 +10,7 @@ from array import array
 from bisect import bisect
 from collections import deque
 from dataclasses import dataclass, field
+from itertools import islice, pairwise, takewhile
 from typing import Final
 
 from shoal.model.series.outages import MISSED_PACKETS, MISSED_READINGS, SHORTEST_US
@@ -18,8 +19,9 @@ from shoal.sensors.latest.radio import COPY_US, JUDGED_TRANSMISSIONS, radio_of
 from shoal.sensors.silence import DAILY_US
 
 _KEPT_GAPS: Final = 16
-_FEWEST_TRANSMISSIONS: Final = 3
-"""It takes this many to show a pace."""
+_STEADY_TRANSMISSIONS: Final = 8
+"""Fewer may be evenly spaced by chance."""
+_COMPARED_PEERS: Final = 16
 
 
 @dataclass(slots=True)
@@ -28,6 +30,7 @@ class _Sensor:
     """Whether the reading that was added last meets the alarm's condition."""
     times_us: array[int] = field(default_factory=lambda: array("q"))
     """The times of its latest transmissions, oldest first. A radio's copies of a reading count once."""
+    has_been_normal: bool = False
     repeats: bool = False
     """False for a door that sends only changes, which has no pace even if those are evenly spaced."""
 
@@ -45,10 +48,11 @@ class _Sensor:
 class Roster:
     """When the sensors of one stream were heard. Readings may be added in any order.
 
-    `has_radios` says that a name may be a false decode, or that of a distant neighbour.
+    `has_radios` says that a name may be a false decode, or that of a distant neighbour. `for_ms` is the alarm's.
     """
 
-    def __init__(self, *, has_radios: bool) -> None:
+    def __init__(self, for_ms: int, *, has_radios: bool) -> None:
+        self._for_us = for_ms * 1_000
         self._has_radios = has_radios
         self._sensors: dict[str, _Sensor] = {}
         self._first_us = self._last_us = 0
@@ -74,14 +78,29 @@ class Roster:
             times_us.insert(at, time_us)
             del times_us[:-JUDGED_TRANSMISSIONS]
         sensor.holds = holds
+        sensor.has_been_normal |= not holds
 
     def is_stray(self, name: str) -> bool:
-        """Return whether a radio was heard only once, among others that keep reporting."""
+        """Return whether a radio may be a false decode, or a distant neighbour's that is heard now and then.
+
+        Unlike the radios around it, it keeps no pace. It has never sent a normal reading, and its own readings have not
+        shown that the condition lasts.
+        """
         sensor = self._sensors.get(name)
-        is_single = self._has_radios and sensor is not None and len(sensor.times_us) == 1
-        return is_single and any(
-            len(each.times_us) >= _FEWEST_TRANSMISSIONS for each in self._sensors.values()
-        )
+        if not self._has_radios or sensor is None or sensor.has_been_normal:
+            return False
+        times_us = sensor.times_us
+        if len(times_us) >= _STEADY_TRANSMISSIONS and sensor.pause_us():
+            return False
+        if (peers_us := self._peers_pause_us(name)) is None:
+            return False
+        pauses_us = (later - earlier for later, earlier in pairwise(reversed(times_us)))
+        run_us = [*takewhile(lambda each: each <= max(self._for_us, peers_us), pauses_us)]
+        return not run_us or (sum(run_us) < self._for_us and len(run_us) + 1 < JUDGED_TRANSMISSIONS)
+
+    def _peers_pause_us(self, name: str) -> int | None:
+        peers = (each for other, each in self._sensors.items() if other != name)
+        return max(filter(None, (each.pause_us() for each in islice(peers, _COMPARED_PEERS))), default=None)
 
     def absent_since_us(self, name: str, declared_us: int | None) -> int | None:
         """Return when an absent sensor was last heard, at the latest. `declared_us` is the owner's allowed pause."""
@@ -89,9 +108,9 @@ class Roster:
         heard_us = sensor.times_us[-1] if sensor else self._first_us
         if self._last_us - heard_us < SHORTEST_US:
             return None
-        # A false decode has no pace of its own, and would keep an incident open for a day.
-        peers = self._sensors.values() if self.is_stray(name) else filter(None, [sensor])
-        pause_us = declared_us or max(filter(None, (each.pause_us() for each in peers)), default=DAILY_US)
+        # A stray has no pace of its own, and would keep an incident open for a day.
+        usual_us = self._peers_pause_us(name) if self.is_stray(name) else sensor and sensor.pause_us()
+        pause_us = declared_us or usual_us or DAILY_US
         # If the receiver was away, some sensor is the first to be heard again. So one gap counts only as half a pause.
         excused_us = sum(
             max(0, gap_us - pause_us // 2) for at_us, gap_us in self._gaps_us if at_us >= heard_us
