@@ -32,7 +32,9 @@ SETS: Final = (
         {"SHOAL_POWER_CUT_IMAGES": "4000"},
     ),
     LongSet("backups", 1, "four months of backups, twice", ("tests/integration/backups/test_months.py",), {}),
-    LongSet("alarms", 1, "40 homes and plants with alarms", ("tests/integration/alarms/test_true_states.py",), {}),
+    LongSet(
+        "alarms", 1, "40 homes and plants with alarms", ("tests/integration/alarms/test_true_states.py",), {}
+    ),
     LongSet(
         "nodes",
         4,

@@ -10,7 +10,7 @@ import pytest
 from shoal.features.alarms.rules import MuteRule
 from shoal.features.alarms.state import encode
 from shoal.types import ANY_VERSION, NewEvent
-from tests.integration.alarms.test_each_detector import LEAK, shop  # noqa: F401 - a fixture
+from tests.integration.alarms.sensors.test_each_detector import LEAK, shop  # noqa: F401 - a fixture
 from tests.support.fixtures.alarms import HOT
 from tests.support.simulation.seeds import FIRST_SEED
 

@@ -95,8 +95,8 @@ RADIO, CHEST, TRACKS = "rtl_433/shed/events", "tele/chest/SENSOR", "owntracks/be
 HEALTHY = re.compile(r"rtl_433|chest|owntracks|pixel|alarm (thaw|flat|charging)", re.IGNORECASE)
 CHEST_BOUGHT = 20 * DAY  # it reports every minute, and a whole month of that would double the test's time
 DROPS = (1, 2, 3, 4, 5) * 2  # the minutes for which the Wi-Fi is away
-FALSE_ON_0_10_0 = {0: Counter(phone=23)}
-"""The false messages of release 0.10.0 in the month of each seed that was measured. The keeper got none."""
+FALSE_ON_0_10_0 = {0: 23}
+"""The false messages that release 0.10.0 sent to the phone in the month of each seed that was measured. The keeper got none."""
 
 
 class Healthy:
@@ -283,7 +283,7 @@ class Home:
         await self.poll()
 
     def lost(self):
-        return {each.subject for each in self.alarms.findings() if each.kind == "alarm-sensor-lost"}
+        return {each.data["stream"] for each in self.alarms.findings() if each.kind == "alarm-sensor-lost"}
 
     async def delivered(self):
         await eventually(lambda: not self.outages.may_be_untold())
@@ -392,7 +392,7 @@ async def home(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)  # eleven alarms poll 2,000 times, which takes about a minute
+@pytest.mark.timeout(900)  # eleven alarms poll thousands of times, which takes a few minutes
 async def test_the_phone_hears_of_every_cause_and_of_nothing_else(home):
     periods, heard, before = plan(home.draw), {}, set()
     healthy = Healthy(Random(f"healthy {FIRST_SEED}"), periods)
@@ -448,7 +448,7 @@ async def test_the_phone_hears_of_every_cause_and_of_nothing_else(home):
     ]
     assert home.program.attempts == []
     counts = Counter(phone=len(false), keeper=len(kept))
-    allowed = FALSE_ON_0_10_0.get(FIRST_SEED, counts)
+    allowed = Counter(phone=FALSE_ON_0_10_0.get(FIRST_SEED, len(false)))
     assert counts <= allowed, "\n".join(map(str, [counts, *false, *kept.values()]))
 
 

@@ -11,7 +11,7 @@ from bisect import bisect
 from collections import deque
 from dataclasses import dataclass, field
 from itertools import islice, pairwise, takewhile
-from typing import Final
+from typing import Final, NamedTuple
 
 from shoal.model.series.outages import MISSED_PACKETS, MISSED_READINGS, SHORTEST_US
 from shoal.sensors.latest.pace import median_pace
@@ -24,6 +24,13 @@ _STEADY_TRANSMISSIONS: Final = 8
 _COMPARED_PEERS: Final = 16
 
 
+class _Pace(NamedTuple):
+    """The longest normal pause of a sensor, and the usual time between its readings."""
+
+    pause_us: int
+    interval_us: int
+
+
 @dataclass(slots=True)
 class _Sensor:
     holds: bool
@@ -34,15 +41,17 @@ class _Sensor:
     repeats: bool = False
     """False for a door that sends only changes, which has no pace even if those are evenly spaced."""
 
-    def pause_us(self) -> int | None:
-        """Return the longest normal pause, if the sensor keeps a pace."""
+    def pace(self) -> _Pace | None:
+        """Return the sensor's pace, if it keeps one."""
         times_us = (*reversed(self.times_us),)
         if not self.repeats:
             return None
         if (radio := radio_of(times_us)) and radio.skips:
-            return max(SHORTEST_US, int(MISSED_PACKETS * radio.interval_us))
+            return _Pace(max(SHORTEST_US, int(MISSED_PACKETS * radio.interval_us)), radio.interval_us)
         interval_us, is_regular, _ = median_pace(times_us)
-        return max(SHORTEST_US, int(MISSED_READINGS * interval_us)) if interval_us and is_regular else None
+        if not (interval_us and is_regular):
+            return None
+        return _Pace(max(SHORTEST_US, int(MISSED_READINGS * interval_us)), interval_us)
 
 
 class Roster:
@@ -90,17 +99,18 @@ class Roster:
         if not self._has_radios or sensor is None or sensor.has_been_normal:
             return False
         times_us = sensor.times_us
-        if len(times_us) >= _STEADY_TRANSMISSIONS and sensor.pause_us():
+        if len(times_us) >= _STEADY_TRANSMISSIONS and sensor.pace():
             return False
-        if (peers_us := self._peers_pause_us(name)) is None:
+        if (peers := self._pace_of_peers(name)) is None:
             return False
         pauses_us = (later - earlier for later, earlier in pairwise(reversed(times_us)))
-        run_us = [*takewhile(lambda each: each <= max(self._for_us, peers_us), pauses_us)]
+        longest_us = max(self._for_us, MISSED_READINGS * peers.interval_us)
+        run_us = [*takewhile(lambda each: each <= longest_us, pauses_us)]
         return not run_us or (sum(run_us) < self._for_us and len(run_us) + 1 < JUDGED_TRANSMISSIONS)
 
-    def _peers_pause_us(self, name: str) -> int | None:
+    def _pace_of_peers(self, name: str) -> _Pace | None:
         peers = (each for other, each in self._sensors.items() if other != name)
-        return max(filter(None, (each.pause_us() for each in islice(peers, _COMPARED_PEERS))), default=None)
+        return max(filter(None, (each.pace() for each in islice(peers, _COMPARED_PEERS))), default=None)
 
     def absent_since_us(self, name: str, declared_us: int | None) -> int | None:
         """Return when an absent sensor was last heard, at the latest. `declared_us` is the owner's allowed pause."""
@@ -109,8 +119,8 @@ class Roster:
         if self._last_us - heard_us < SHORTEST_US:
             return None
         # A stray has no pace of its own, and would keep an incident open for a day.
-        usual_us = self._peers_pause_us(name) if self.is_stray(name) else sensor and sensor.pause_us()
-        pause_us = declared_us or usual_us or DAILY_US
+        pace = self._pace_of_peers(name) if self.is_stray(name) else sensor and sensor.pace()
+        pause_us = declared_us or (pace.pause_us if pace else DAILY_US)
         # If the receiver was away, some sensor is the first to be heard again. So one gap counts only as half a pause.
         excused_us = sum(
             max(0, gap_us - pause_us // 2) for at_us, gap_us in self._gaps_us if at_us >= heard_us

@@ -339,7 +339,9 @@ class WatchedSensors:
         quantity = rules.quantity(stream_id, event_type, self._path)
         verdict = judge(number_in(found.value), found.flag, quantity, rules.sieve)
         if verdict == USABLE or verdict.is_rating:
-            sensor.usable = max(sensor.usable or order, order)
+            if sensor.usable is None or sensor.usable < order:
+                sensor.usable = order
+                sensor.told_ms = None  # the sensor may be back, which the next survey decides
             if sensor.doubted and sensor.doubted < order:
                 sensor.doubted = None
         elif sensor.usable is None or sensor.usable < order:

@@ -314,3 +314,12 @@ async def test_many_lost_sensors_push_no_incident_out_of_the_queue(tmp_path):
             await alarm._evaluate()
         heard = [state for _ in range(4) for _, state in await heard_by_targets(node, 1)]
         assert sorted(heard) == ["firing"] + ["lost"] * 220
+
+
+async def test_a_sensor_that_returns_just_in_time_is_not_told_before_its_next_survey(tmp_path):
+    async with stepped(tmp_path, FakeClock()) as node:
+        await report(node, "oven")
+        await node.set(HOT, notify=[PHONE])
+        assert await heard_by_targets(node, 211) + await heard_by_targets(node, 290) == []
+        await node.add("oven", 20)
+        assert await heard_by_targets(node, 10) == []

@@ -7,8 +7,8 @@ import pytest
 from shoal.features.alarms import evaluation
 from shoal.features.alarms.rules import MuteRule
 from shoal.model.descriptions.overrides import OverrideChange
+from tests.integration.alarms.sensors.test_each_detector import LEAK, shop  # noqa: F401 - a fixture
 from tests.integration.alarms.test_backlogs import deliver, states
-from tests.integration.alarms.test_each_detector import LEAK, shop  # noqa: F401 - a fixture
 from tests.support.fixtures.alarms import HOT, surveyed
 
 # ruff: noqa: F811 - the imported fixture is an argument of a test
