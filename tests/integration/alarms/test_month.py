@@ -96,7 +96,7 @@ HEALTHY = re.compile(r"rtl_433|chest|owntracks|pixel|alarm (thaw|flat|charging)"
 CHEST_BOUGHT = 20 * DAY  # it reports every minute, and a whole month of that would double the test's time
 DROPS = (1, 2, 3, 4, 5) * 2  # the minutes for which the Wi-Fi is away
 FALSE_ON_0_10_0 = {0: 23}
-"""The false messages that release 0.10.0 sent to the phone in the month of each seed that was measured. The keeper got none."""
+"""How many false messages release 0.10.0 sent to the phone, by the seeds that were measured. The keeper got none."""
 
 
 class Healthy:
