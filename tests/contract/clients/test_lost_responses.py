@@ -78,6 +78,7 @@ RECOVERED = [
     call("alarms.set", "new", RULE),
     call("alarms.mute", "alarm", 60_000),
     call("alarms.unmute", "alarm"),
+    call("alarms.mark_diagnostic", "s", "n"),
     call("connectors.set", "new"),
     call("connectors.test", "out"),
     call("host._confirm_level"),
