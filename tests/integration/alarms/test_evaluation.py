@@ -30,7 +30,7 @@ async def node(tmp_path):
 
 
 @pytest.mark.slow
-async def test_an_event_that_happened_before_the_latest_changes_nothing(tmp_path):
+async def test_an_event_that_happened_before_the_latest_neither_begins_nor_ends_an_incident(tmp_path):
     clock = FakeClock()
     async with stepped(tmp_path, clock) as node:
         await node.add("kiln", 20)
@@ -44,7 +44,8 @@ async def test_an_event_that_happened_before_the_latest_changes_nothing(tmp_path
         await node.add("oven", 20, ago_s=60)
         await node.add("shed", 50, ago_s=60)
         await node.add("kiln", 50, ago_s=60)
-        assert await node.after(10) == []
+        told = [each.partition(" was 50")[0] for each in await node.after(10)]
+        assert told == ["past: celsius in shed", "past: celsius in kiln"]
     async with stepped(tmp_path, clock) as node:
         assert await node.after(10) == []
         await node.add("oven", 20)
