@@ -18,21 +18,18 @@ from random import Random
 import msgspec
 import pytest
 
-from shoal.features.alarms import running_alarm, value_probe
 from shoal.features.alarms.rules import AlarmRule, MuteRule
 from shoal.features.alarms.runner import AlarmRunner
 from shoal.features.connectors.definitions import InputDefinition
 from shoal.features.connectors.mqtt.packets import Message
-from shoal.features.connectors.running_connector import RunningConnector
 from shoal.features.connectors.store_connectors import ConnectorRunner
-from shoal.http import findings
 from shoal.model.descriptions.overrides import OverrideChange
-from shoal.node.forecast.watch import GrowthWatch
 from shoal.server.shoald import Shoald
 from shoal.storage.dependencies import Dependencies
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent
-from tests.support.fixtures.alarms import hurry, webhook
+from tests.support.fixtures.alarms import webhook
+from tests.support.fixtures.clocked_node import poll_by_hand
 from tests.support.fixtures.http_node import configured
 from tests.support.simulation.seeds import FIRST_SEED
 from tests.support.waiting import equal_to, eventually
@@ -367,18 +364,8 @@ def plan(draw):
 
 @pytest.fixture
 async def home(tmp_path, monkeypatch):
-    async def nothing(*_, **__):
-        return []
-
     made = Home(tmp_path, Random(FIRST_SEED))
-    hurry(monkeypatch)
-    monkeypatch.setattr(running_alarm, "sleep_in_step", made.sleep)
-    # A survey does not sleep until its alarm has scanned.
-    monkeypatch.setattr(value_probe, "SCAN_COST", 10**6)
-    monkeypatch.setattr(RunningConnector, "start", lambda _: None)
-    # The disk of the machine that runs the test is not the home's.
-    monkeypatch.setattr(findings, "_of_board", nothing)
-    monkeypatch.setattr(GrowthWatch, "findings", nothing)
+    poll_by_hand(monkeypatch, made.sleep)
     async with webhook() as made.phone, webhook() as made.program, webhook() as made.keeper, made.stack:
         await made.boot()
         made.input.succeeded()

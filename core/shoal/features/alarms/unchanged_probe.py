@@ -101,7 +101,7 @@ class UnchangedProbe(ValueProbe):
             is_due = latest.lasted_ms(now_ms) >= self._for_ms and now_ms >= latest.excused_until_ms
             if not is_due or self._is_active(stream_id, name):
                 continue
-            if self._absent_since_us(stream_id, name) is not None:
+            if self._roll_calls.absent_since_us(stream_id, name) is not None:
                 self._drop([key])
             elif (left_ms := await self._grace_ms(stream_id, latest)) > 0:
                 latest.excused_until_ms = now_ms + left_ms

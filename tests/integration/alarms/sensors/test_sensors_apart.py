@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from shoal.features.alarms import evaluation
+from shoal.features.alarms import evaluation, roll_calls
 from shoal.features.alarms.rules import MuteRule
 from shoal.model.descriptions.overrides import OverrideChange
 from tests.integration.alarms.sensors.test_each_detector import LEAK, shop  # noqa: F401 - a fixture
@@ -209,3 +209,11 @@ async def test_doors_that_rarely_report_are_told_apart(shop):
     moves = [(1, "closed"), (2, "open"), (1, "open"), (1, "closed")]
     told = [each for name, state in moves for each in await shop.send(id=name, state=state)]
     assert states(told) == ["firing", "firing"]
+
+
+async def test_an_incident_outlasts_the_clearing_of_too_many_names(shop, monkeypatch):
+    monkeypatch.setattr(roll_calls, "MAX_SUBJECTS", 2)
+    await shop.node.set(HOT)
+    await rounds(shop, 1, dict.fromkeys("abcdef", 20), "tag")
+    assert states(await rounds(shop, 3, {"a": 40, "b": 20}, "tag")) == ["firing"]
+    assert states(await rounds(shop, 1, {"a": 20}, "tag")) == ["over"]

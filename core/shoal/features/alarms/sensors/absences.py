@@ -68,6 +68,11 @@ class Roster:
         self._gaps_us: deque[tuple[int, int]] = deque(maxlen=_KEPT_GAPS)
         """The start and the length of the latest periods in which no sensor was heard."""
 
+    @property
+    def size(self) -> int:
+        """The number of its sensors."""
+        return len(self._sensors)
+
     def add(self, name: str, time_us: int, *, holds: bool) -> None:
         """Note a usable reading."""
         if not self._sensors:
