@@ -418,7 +418,10 @@ def mute(target: Target, name: str, *, for_ms: int, subject: str | None, as_json
 @click.option("--subject", type=NAME, help="End only the mute of this sensor or node.")
 @target_options
 def unmute(target: Target, name: str, *, subject: str | None, as_json: bool) -> None:
-    """End the mutes of the alarm NAME, which then tells what is firing."""
+    """End the mutes of the alarm NAME.
+
+    The alarm then tells what is firing.
+    """
 
     async def end(alarms: RemoteAlarms) -> Alarm:
         return await alarms.unmute(name, subject=await _subject_meant(alarms, name, subject))
