@@ -87,6 +87,7 @@ class Departure(NamedTuple):
     subject: str
     part: str
     message: str
+    was_firing: bool
     was_last: bool
 
 
@@ -310,7 +311,8 @@ class Evaluator:
 
     def lose(self, name: str, part: str, message: str) -> None:
         """Take a part out of its wait or incident, without an all-clear."""
-        self._changes.append(Departure(name, part, message, self._remove(self._subjects[name][part])))
+        lost = self._subjects[name][part]
+        self._changes.append(Departure(name, part, message, lost.is_firing, self._remove(lost)))
 
     def _remove(self, part: _Part) -> bool:
         """Forget a part, and return whether that ends its subject's incident."""

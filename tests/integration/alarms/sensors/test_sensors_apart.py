@@ -217,3 +217,11 @@ async def test_an_incident_outlasts_the_clearing_of_too_many_names(shop, monkeyp
     await rounds(shop, 1, dict.fromkeys("abcdef", 20), "tag")
     assert states(await rounds(shop, 3, {"a": 40, "b": 20}, "tag")) == ["firing"]
     assert states(await rounds(shop, 1, {"a": 20}, "tag")) == ["over"]
+
+
+async def test_a_mute_lets_no_all_clear_stand_for_a_sensor_that_is_lost(shop):
+    await shop.node.set(HOT)
+    await rounds(shop, 2, {11: 20, 54: 20})
+    assert states(await rounds(shop, 4, {11: 40, 54: 40})) == ["firing", "firing"]
+    await shop.node.alarms.mute("a", MuteRule(3_600_000))
+    assert states(await rounds(shop, 8, {11: 40}) + await rounds(shop, 1, {11: 20})) == ["lost", "over"]
