@@ -94,9 +94,11 @@ def follow_the_cable(folder: Path) -> None:
 
     network.unplug("eth0", router)
     network.supervise_until(lambda: "dev wlan0" in sh("ip route get 203.0.113.200"))
+    network.supervise_until(lambda: resolver()[:2] == ["nameserver 198.51.100.1", "nameserver 198.51.100.2"])
 
     router = network.plug("eth0", "192.0.2", (10, 200), "domain same.example")
-    network.supervise_until(lambda: "same.example" in resolver()[-1])
+    network.supervise_until(lambda: "search same.example" in resolver()[-1])
+    assert resolver()[0] == "nameserver 192.0.2.1"
     assert " 192.0.2.50/24 " in sh("ip address show eth0")
 
     network.unplug("eth0", router)
