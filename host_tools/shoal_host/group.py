@@ -63,6 +63,7 @@ COMMANDS: Final = {
     "scavenge": "events.scavenge:scavenge",
     "series": "events.series:series",
     "service": "boards.service:service",
+    "site": "sensors.site:site",
     "snapshot": "events.snapshot:snapshot",
     "status": "start.status:status",
     "streams": "events.streams:streams",
@@ -96,6 +97,7 @@ SECTIONS: Final = {
         "input": "Store the messages of an MQTT broker as events.",
         "alarm": "Be notified when a value or a node needs attention.",
         "output": "Send events to PostgreSQL, InfluxDB, MQTT or another shoal.",
+        "site": "See whether this store has all events of its sites.",
     },
     "Events": {
         "query": "Find events of all streams by type, tag or time.",

@@ -20,6 +20,7 @@ from shoal.http.protocol.routing import Response, Route
 from shoal.model.capabilities import ACTIVE_CONSUMER, AS_OF, CREATED, KEPT_SNAPSHOTS, PULL_ID, RECEIVED
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.receipts import PROGRESS, PROGRESS_FORM, RECEIPTS
+from shoal.model.sites.reports import SITE
 from shoal.types import MAX_VERSION, Limits
 
 Operations = Mapping[str, Mapping[str, Mapping[str, Any]]]
@@ -59,6 +60,10 @@ _HEADERS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     PROGRESS: (
         "`SENDER=ROUND:POSITION`: how far the output has come. The store saves it with the batch, as a receipt.",
         {"type": "string", "pattern": PROGRESS_FORM},
+    ),
+    SITE: (
+        "An output's prefix, store and counts, as a JSON array. The store keeps them for its list of sites.",
+        {"type": "string"},
     ),
     RECEIPTS: (
         (

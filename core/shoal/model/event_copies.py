@@ -11,6 +11,7 @@ from msgspec import Raw
 
 from shoal.base.decimals import exact_value
 from shoal.base.ids import unpack
+from shoal.model.sites.reports import Standing
 from shoal.model.time.timestamps import YEAR_US, Microseconds
 from shoal.types import Event, NewEvent, timestamp
 
@@ -36,13 +37,16 @@ class Copies(msgspec.Struct, forbid_unknown_fields=True):
     events: list[CopiedEvent]
 
 
-class Received(msgspec.Struct):
+class Received(msgspec.Struct, omit_defaults=True):
     """A store's response to events that were copied to it from another store.
 
-    For each event that was not stored, `refused` maps its index in the request to the reason.
+    For each event that was not stored, `refused` maps its index in the request to the reason. `skipped` counts
+    the events that the store already had. `site` responds to the first request of an output's connection.
     """
 
     refused: dict[int, str]
+    skipped: int = 0
+    site: Standing | None = None
 
 
 def encode_copies(events: Sequence[Event]) -> bytes:

@@ -12,7 +12,14 @@ from typing import Any, Final
 
 import apsw
 
-from shoal.model.reads.query import BOARD_READINGS, BOARD_STREAMS, hides_board_readings, items_of, scope_of
+from shoal.model.reads.query import (
+    BOARD_READINGS,
+    BOARD_STREAMS,
+    excluded_by,
+    hides_board_readings,
+    items_of,
+    scope_of,
+)
 from shoal.model.rows import POSITION, Row
 from shoal.model.time.timestamps import Span, span_of
 from shoal.storage.extents import (
@@ -162,6 +169,9 @@ def select(
     if patterns := scope_of(selection):
         sql += f" AND {in_scope('?')}"
         extra += (globs(patterns),)
+    for pattern in excluded_by(selection):
+        sql += " AND s.name NOT GLOB ?"
+        extra += (glob(pattern),)
     if hides_board_readings(selection):
         sql += f" AND NOT (t.name IN ({_marks(BOARD_READINGS)}) AND s.name GLOB ?)"
         extra += (*BOARD_READINGS, BOARD_STREAMS)

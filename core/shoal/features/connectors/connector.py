@@ -139,12 +139,13 @@ class Activity:
             "failing": status.state == "failing",
             "events_total": status.transferred,
             "events_per_second": status.rate_per_s,
+            "skipped_total": status.skipped,
             "lost_total": status.lost,
             "last_success_timestamp_seconds": (self._success_us or 0) / 1e6,
             "last_error_timestamp_seconds": (self._error_us or 0) / 1e6,
         }
         if kind == "input":
-            return values | {"skipped_total": status.skipped}
+            return values
         return values | {"parked": status.parked} | ({} if status.lag is None else {"lag": status.lag})
 
 

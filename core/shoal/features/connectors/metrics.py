@@ -14,8 +14,9 @@ _OF_KIND: Final = {
     },
     "output": {
         "lag": "Matching events that are not yet sent.",
+        "skipped_total": "Events that the target already had.",
         "parked": "Events that the target refused.",
-        "lost_total": "Events that were removed before they were sent.",
+        "lost_total": "Events that were removed before the target had them.",
     },
 }
 

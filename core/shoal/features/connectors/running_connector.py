@@ -87,6 +87,14 @@ class Gathering(Protocol):
         """Store the waiting messages now. Returns after a few seconds at the latest."""
 
 
+@runtime_checkable
+class Reporting(Protocol):
+    """An output, which may report that its store is behind its target."""
+
+    async def dismiss(self) -> None:
+        """End that report. Raises Unavailable."""
+
+
 class RunningConnector:
     """A connector with its task. Its definition is fixed: changing the definition creates a new instance."""
 
@@ -158,6 +166,13 @@ class RunningConnector:
         """Let a stopped connector clean up on the remote system. Remote errors are only logged. Raises Unavailable."""
         if (reason := await self._call_remote(lambda connector: connector.remove())) is not None:
             _log.warning("%s could not clean up on the remote system: %s", self.activity.label, reason)
+
+    async def dismiss(self) -> None:
+        """End an output's finding that its store is behind its target. Raises Unavailable."""
+        created: object = await self.connector()
+        if isinstance(created, Reporting):
+            await created.dismiss()
+            self._recount_at_ms = 0
 
     async def carry_over(self, saved: bytes, new: Definition) -> tuple[bytes, str]:
         """Return the state that this stopped connector leaves to its `new` definition, and a sentence for users."""

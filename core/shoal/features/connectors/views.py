@@ -39,7 +39,9 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
     """Counts of the events or messages that a connector has not transferred.
 
     For an output, `lag` counts the events still to be sent, and `parked` counts the events that the remote system
-    refused. `lost` counts the events that were removed before they were sent.
+    refused. `lost` counts the events that were removed before the target had them, except by an erasure. `skipped`
+    counts those that another shoal or PostgreSQL already had, and is reset when the leader changes. `is_behind` says
+    that another shoal has events from this output which this store lacks, as after a restore.
 
     For an input, `skipped` counts the messages that were left out on purpose, and `lost` counts the messages that could
     not be stored.
@@ -58,6 +60,7 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str] = []
     discovery: Discovered | None = None
     protocol: str | None = None
+    is_behind: bool = False
 
 
 class Status(Counts, frozen=True, kw_only=True):
@@ -93,6 +96,7 @@ class Output(OutputDefinition, frozen=True, kw_only=True, forbid_unknown_fields=
 
     name: str
     status: Status
+    start: Literal["beginning", "now"] = "beginning"
 
 
 class InputList(msgspec.Struct, frozen=True):
@@ -105,6 +109,35 @@ class OutputList(msgspec.Struct, frozen=True):
     """All outputs, sorted by name."""
 
     outputs: list[Output]
+
+
+class Site(msgspec.Struct, frozen=True):
+    """An output of another store that sends to this one. Times are in RFC 3339 format.
+
+    `name` is its prefix, or else its token's name. `state` is `refused` if the prefix belongs to another store, and
+    `replaced` if a store of another name has taken over.
+    `last_sent_at` is when events last arrived, and `last_event_at` is when the site recorded the last of them.
+    The counts are the site's own. They are null, like `prefix` and `output`, for a site with release 0.10.
+    `problems` has the site's findings, each with its remedy.
+    """
+
+    name: str
+    state: Literal["sending", "refused", "replaced"]
+    prefix: str | None
+    output: str | None
+    token: str | None
+    last_sent_at: str | None
+    last_event_at: str | None
+    sent: int | None
+    parked: int | None
+    lost: int | None
+    problems: list[str]
+
+
+class SiteList(msgspec.Struct, frozen=True):
+    """All sites, sorted by name."""
+
+    sites: list[Site]
 
 
 def of_connector(store: str, noun: str, name: str, url: str, status: Mapping[str, Any]) -> Iterator[Finding]:
@@ -124,5 +157,10 @@ def of_connector(store: str, noun: str, name: str, url: str, status: Mapping[str
     if lost := status.get("lost"):
         unit = "message" if noun == "input" else "event"
         yield finding("connector-lost", "info", f"has lost {counted(lost, unit)} so far", reasons)
+    if status.get("is_behind"):
+        what = "has a target with events of this site that this store lacks, as after a restore"
+        dismiss = command(store, "site", "dismiss", name)
+        remedy = f"Decisions here ignore those events, so get them back (`shoal manual operate/sites`). Run {dismiss}"
+        yield finding("site-behind", "warning", what, remedy)
     if warnings := status.get("warnings"):
         yield finding("connector-warning", "info", f"warns: {'; '.join(warnings)}", reasons)

@@ -25,12 +25,13 @@ import msgspec
 
 from shoal.base.wildcard import compile_wildcard
 from shoal.model.delivery.definitions import OPERATOR_PREFIX, ORDERING, round_numbers
+from shoal.model.delivery.stream_choice import StreamChoice
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.encoding.values import exact_value, plain_number
 from shoal.model.lost import LOST_STREAM, is_lost
 from shoal.model.machine.commands import Definition
 from shoal.model.machine.stored_ids import decode_tags
-from shoal.model.reads.query import compile_filter
+from shoal.model.reads.query import compile_filter, excluded_by
 from shoal.model.reads.selection import Selection, filter_of
 from shoal.model.rows import CONTENT_TYPE, DATA, EVENT_TYPE, STREAM_ID, TAGS, Row
 from shoal.model.series.series import is_index
@@ -76,15 +77,14 @@ def compile_selector(definition: Definition) -> Selector:
     match definition.type:
         case "stream":
             return _stream(wanted)
-        case "all" | "projection":
-            selection = filter_of(msgspec.convert(wanted, Selection)) if wanted else EventFilter()
+        case "all" | "event_pattern":
+            return _filtered(selection := StreamChoice.of(definition).selection, _routes(selection))
+        case "projection":
+            selection = filter_of(msgspec.convert(wanted, Selection))
             return _filtered(selection, _routes(selection))
         case "event_type":
             types = (wanted,) if isinstance(wanted, str) else tuple(wanted)
             return _filtered(selection := EventFilter(types=types), _routes(selection))
-        case "event_pattern":
-            selection = EventFilter(stream_pattern=wanted, system=wanted.startswith(SYSTEM_PREFIX))
-            return _filtered(selection, _routes(selection))
         case "event_payload":
             # Payloads need to be decoded exactly only if the selector has a number that a double would round.
             exact = definition != round_numbers(definition)
@@ -99,6 +99,8 @@ def selects_stream(selector: Selector, stream_id: str) -> bool:
         return selector.stream_id == stream_id
     pattern = selector.selection.stream_pattern
     if stream_id.startswith(SYSTEM_PREFIX) and not selector.selection.system:
+        return False
+    if any(compile_wildcard(each)(stream_id) for each in excluded_by(selector.selection)):
         return False
     return pattern is None or compile_wildcard(pattern)(stream_id)
 

@@ -24,13 +24,15 @@ BOARD_READINGS: Final = ("board_measured", "board_minute_summarised")
 
 
 class ScopedFilter(EventFilter, frozen=True):
-    """An event filter with extra restrictions, which only the HTTP layer sets.
+    """An event filter with extra restrictions, which only the node sets.
 
-    `patterns` are the stream patterns to which the request's access token is limited.
+    `patterns` are the stream patterns to which the request's access token is limited, and `excluded` are those that an
+    output leaves out.
     """
 
     patterns: tuple[str, ...] = ()
     board_readings: bool = True
+    excluded: tuple[str, ...] = ()
 
 
 def scoped(selection: EventFilter, patterns: tuple[str, ...]) -> EventFilter:
@@ -41,6 +43,11 @@ def scoped(selection: EventFilter, patterns: tuple[str, ...]) -> EventFilter:
 def scope_of(selection: EventFilter) -> tuple[str, ...]:
     """Return the stream patterns that `scoped` attached to `selection`, or an empty tuple."""
     return selection.patterns if isinstance(selection, ScopedFilter) else ()
+
+
+def excluded_by(selection: EventFilter) -> tuple[str, ...]:
+    """Return the patterns of the streams that `selection` leaves out."""
+    return selection.excluded if isinstance(selection, ScopedFilter) else ()
 
 
 def without_board_readings(selection: EventFilter) -> EventFilter:
@@ -69,6 +76,9 @@ def compile_filter(selection: EventFilter) -> Matches:
         parts.append(_stream_pattern(selection.stream_pattern))
     if patterns := scope_of(selection):
         parts.append(_any_of([*map(_stream_pattern, patterns)]))
+    if excluded := excluded_by(selection):
+        is_excluded = _any_of([*map(_stream_pattern, excluded)])
+        parts.append(lambda stream_id, event_type, tags: not is_excluded(stream_id, event_type, tags))
     if hides_board_readings(selection):
         is_reading = _all_of([_any_type(BOARD_READINGS), _stream_pattern(BOARD_STREAMS)])
         parts.append(lambda stream_id, event_type, tags: not is_reading(stream_id, event_type, tags))

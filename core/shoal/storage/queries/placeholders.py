@@ -18,13 +18,13 @@ from weakref import WeakKeyDictionary
 import apsw
 
 from shoal.model.lost import LOST_STREAM, LOST_TYPE
-from shoal.model.reads.query import scope_of, scoped
+from shoal.model.reads.query import excluded_by, scope_of, scoped
 from shoal.model.rows import POSITION, Row
 from shoal.storage.extents import (
     no_payloads,
     reads,
 )
-from shoal.storage.filters import JOINS, READABLE, VISIBLE, fields, glob, globs, in_order
+from shoal.storage.filters import JOINS, READABLE, VISIBLE, fields, glob, globs, in_order, in_scope
 from shoal.store.common.ports import Bounds, ScanView
 from shoal.types import LOST_MARK, MAX_VERSION, EventFilter
 
@@ -39,7 +39,7 @@ _SELECTED: Final = (
     f"{_SOURCE} AND e.position BETWEEN :low AND :high AND s.name = ifnull(:stream, s.name) "  # noqa: S608 - constants
     f"AND CASE s.name WHEN '{LOST_STREAM}' THEN {READABLE} "
     "AND e.version >= ifnull((SELECT value FROM json_each(:hidden) WHERE key = s.name), 0) "
-    f"ELSE s.name GLOB :pattern AND {VISIBLE} END"
+    f"ELSE s.name GLOB :pattern AND NOT {in_scope(':excluded')} AND {VISIBLE} END"
 )
 _NOTHING_HIDDEN: Final[Mapping[str, int]] = MappingProxyType({})
 _position_of: Final = itemgetter(POSITION)
@@ -135,5 +135,6 @@ def _arguments(
         "pattern": glob(selection.stream_pattern or "*"),
         "system": selection.system,
         "globs": globs(scope_of(selection)),
+        "excluded": globs(excluded_by(selection)),
         "hidden": json.dumps(dict(hidden)),
     }

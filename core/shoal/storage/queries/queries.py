@@ -33,12 +33,13 @@ from shoal.storage.queries.placeholders import count_placeholders, is_placeholde
 from shoal.storage.queries.places import first_possible, next_position
 from shoal.storage.queries.related import related_rows
 from shoal.storage.queries.removals import (
-    cut_streams,
+    erased_events,
     has_cut,
     has_deleted_streams,
     last_cut,
     removable,
     removed_names,
+    shortened_streams,
 )
 from shoal.storage.queries.retention import (
     changed_streams,
@@ -77,7 +78,7 @@ __all__ = [
     "count_readable",
     "count_snapshots_and_tombstones",
     "covering_snapshot",
-    "cut_streams",
+    "erased_events",
     "event_rows",
     "events_at",
     "events_of_id",
@@ -119,6 +120,7 @@ __all__ = [
     "replaying",
     "roll_up_page",
     "series",
+    "shortened_streams",
     "snapshot_sizes",
     "snapshots",
     "starts",

@@ -7,7 +7,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
+from itertools import islice
 from typing import Final
 
 import apsw
@@ -133,14 +135,36 @@ def _types_and_tags(selection: EventFilter) -> Query:
 
 
 @reads(no_payloads)
-def cut_streams(connection: apsw.Connection, stream_pattern: str, after: int, count: int) -> list[str]:
-    """Return up to `count` streams from which retention or scavenging may have removed events after a position."""
-    # With the kind "any", `last_removed` gives the highest position that was removed from the whole store.
-    if not has_deletions(connection) or last_removed(connection, "any", "") <= after:
+def shortened_streams(
+    connection: apsw.Connection, selects: Callable[[str], bool], after: int, count: int, *, or_deleted: bool
+) -> list[str]:
+    """Return up to `count` streams that `selects` accepts, and that may have lost events after a position.
+
+    Retention and scavenging count, soft deletes only with `or_deleted`, and erasures never.
+    """
+    if not has_deletions(connection):
         return []
-    sql = f"SELECT s.name FROM {_CUT_STREAMS} AND {MATCHES_PATTERN} AND {_LAST_CUT} > :after LIMIT :count"  # noqa: S608 - constants
-    found = connection.execute(sql, pattern_bindings(stream_pattern) | {"after": after, "count": count})
-    return [name for (name,) in found]
+    conditions = []
+    # With the kind "any", `last_removed` gives the highest position that was cut from the whole store.
+    if last_removed(connection, "any", "") > after:
+        conditions.append(f"d.life_from < s.visible_from AND {_LAST_CUT} > :after")
+    if or_deleted:
+        # A delete keeps no positions, but it cannot have taken an event that was recorded after it.
+        recorded = "SELECT epoch_us FROM event WHERE position <= :after ORDER BY position DESC LIMIT 1"
+        conditions.append(f"d.life_from IS NOT 0 AND d.epoch_us > ifnull(({recorded}), 0)")
+    sql = (
+        "SELECT s.name FROM deletion d JOIN stream s ON s.id = d.stream "  # noqa: S608 - constants
+        f"WHERE NOT s.tombstoned AND ({' OR '.join(conditions) or 0})"
+    )
+    with closing(connection.execute(sql, {"after": after})) as found:
+        return [*islice((name for (name,) in found if selects(name)), count)]
+
+
+@reads(no_payloads)
+def erased_events(connection: apsw.Connection, selects: Callable[[str], bool]) -> int:
+    """Return how many events the permanently deleted streams that `selects` accepts have had."""
+    found = connection.execute("SELECT name, version FROM stream WHERE tombstoned")
+    return sum(version + 1 for name, version in found if selects(name))
 
 
 @reads(no_payloads)

@@ -617,8 +617,16 @@ class Queries(Protocol):
     def has_cut(self, connection: Any, definition: Definition) -> bool:
         """Return whether retention or scavenging has removed events that a subscription could have selected."""
 
-    def cut_streams(self, connection: Any, stream_pattern: str, after: int, count: int) -> list[str]:
-        """Return up to `count` streams from which retention or scavenging may have removed events after a position."""
+    def shortened_streams(
+        self, connection: Any, selects: Callable[[str], bool], after: int, count: int, *, or_deleted: bool
+    ) -> list[str]:
+        """Return up to `count` streams that `selects` accepts, and that may have lost events after a position.
+
+        Retention and scavenging count, soft deletes only with `or_deleted`, and erasures never.
+        """
+
+    def erased_events(self, connection: Any, selects: Callable[[str], bool]) -> int:
+        """Return how many events the permanently deleted streams that `selects` accepts have had."""
 
     def last_cut(self, connection: Any, pattern: str, selects: Callable[[str], bool], total: int) -> int:
         """Return the last position at which a stream that `selects` accepts may lack an event, or 0.

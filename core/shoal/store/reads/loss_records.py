@@ -7,15 +7,15 @@ from typing import Final, Literal
 import msgspec
 
 from shoal.base.text import counted
-from shoal.model.delivery.losses import Loss
 from shoal.model.machine.commands import Append, ProposedEvent, Write
 from shoal.store.pipeline.context import StoreContext
-from shoal.types import ANY_VERSION, Event
+from shoal.types import ANY_VERSION
 
 LOSSES: Final = "$retention"
 """The stream of these records."""
 LOST: Final = "unsettled-events-removed"
 OVERRIDDEN: Final = "holds-overridden"
+SKIPPED: Final = "parked-events-skipped"
 
 KeptBy = Literal["policies", "projections", "snapshots"]
 _WORDS: Final[dict[KeptBy, str]] = {
@@ -42,11 +42,11 @@ class Overridden(msgspec.Struct):
         return f"the disk is nearly full, so {what}, as in {self.stream_id!r}"
 
 
-def lost_events(record: Event, subscription: str) -> int:
-    """Return how many events `subscription` has lost according to `record`, an event from the `LOSSES` stream."""
-    if record.event_type != LOST or (loss := Loss.decode(record.data_raw)).subscription != subscription:
-        return 0
-    return loss.events
+class Skipped(msgspec.Struct):
+    """A record in `LOSSES`: an operator has given up parked events of an output, so its target will never get them."""
+
+    subscription: str
+    events: int
 
 
 async def record(context: StoreContext, event_type: str, facts: object) -> None:

@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING
 
 from shoal.errors import InvalidRequest
 from shoal.model.machine.commands import Parked, ReplayParked, Settle
-from shoal.model.machine.subscriptions import SubscriptionState
+from shoal.model.machine.subscriptions import Owner, SubscriptionState
 from shoal.model.rows import STREAM_ID, Row
 from shoal.store.common.checks import check_range
 from shoal.store.pipeline.context import StoreContext
+from shoal.store.reads.loss_records import SKIPPED, Skipped, record
 from shoal.store.subscriptions.ack_writer import COMMAND_BYTES, POSITION_BYTES, AckWriter
 from shoal.types import MAX_VERSION, ParkedEvent, ParkedPage
 
@@ -146,6 +147,10 @@ class ParkedTable:
                 command = Settle(
                     context.name, self._name, delivery.generation, delivery.checkpoint, unpark=positions
                 )
+                state = context.memory.subscriptions.get(self._name)
+                if state is not None and state.owner is Owner.OUTPUT:
+                    # This comes first, so that the output never tells its target that nothing is missing.
+                    await record(context, SKIPPED, Skipped(self._name, len(positions)))
                 await context.submit(command, self._name, COMMAND_BYTES + POSITION_BYTES * len(positions))
                 skipped += len(positions)
                 after = found[-1]

@@ -51,12 +51,12 @@ T = TypeVar("T")
 
 URL_VARIABLE: Final = "SHOAL_CONNECTOR_URL"
 _WITHOUT_PREFIX: Final = (
-    "note: without a prefix, these streams will merge with streams of the same name at the target. "
-    "If other sites send there too, give each its own, such as --prefix barn/"
+    "note: without a prefix, these streams will merge with the target's own streams of the same name. "
+    "Each further site needs its own prefix, such as --prefix barn/"
 )
 _START_POLLS: Final = 15
 _DISCOVERY_S: Final = 15
-_COUNTS: Final = {"input": ("skipped", "lost"), "output": ("lag", "parked", "lost")}
+_COUNTS: Final = {"input": ("skipped", "lost"), "output": ("lag", "skipped", "parked", "lost")}
 
 _name = click.argument("name", metavar="NAME", type=NAME)
 _address = click.argument("address", metavar="[URL]", required=False, envvar=URL_VARIABLE)
@@ -160,6 +160,7 @@ def set_input(target: Target, name: str, **options: Any) -> None:
     "set",
     epilog=examples(
         "shoal output set central postgresql://shoal@db.local/home --stream 'home/*'",
+        "shoal output set central shoal+https://TOKEN@central.example --prefix barn/ --exclude 'board-*'",
         "shoal output set live mqtt://broker.local --from now",
         "shoal output set central --retention-hold-max 90d",
         "shoal output set central --unset stream",
@@ -171,12 +172,20 @@ def set_input(target: Target, name: str, **options: Any) -> None:
     "--stream", "stream_pattern", type=NAME, help="Send only this stream, or a pattern with * and ?."
 )
 @click.option(
+    "--exclude", metavar="PATTERN", type=NAME, multiple=True, help="Streams to leave out; may be repeated."
+)
+@click.option(
     "--from",
     "start",
     type=click.Choice(["beginning", "now"]),
-    help="Where to start; waiting events are never skipped. Default: beginning.",
+    help="Where to start; waiting events are never skipped. Default: beginning. A new prefix needs this option.",
 )
 @click.option("--prefix", type=NAME, help="Prefix each stream id with this text at the destination.")
+@click.option(
+    "--merge",
+    is_flag=True,
+    help="For another shoal: use the prefix although another store has sent under it, such as a dead card.",
+)
 @click.option("--table", type=NAME, help="For PostgreSQL: the table. Default: shoal_events.")
 @click.option(
     "--retention-hold-max",
@@ -190,7 +199,7 @@ def set_input(target: Target, name: str, **options: Any) -> None:
 def set_output(target: Target, name: str, **options: Any) -> None:
     """Create the output NAME, or change the options that you name.
 
-    An existing output keeps its other options, and its URL if you give none.
+    An existing output keeps its other options, and its URL if you give none. --exclude replaces its whole list.
 
     URL is `postgresql://USER:PASSWORD@HOST/DATABASE`, `shoal+http(s)://TOKEN@HOST:PORT`,
     `influxdb(s)://USER:PASSWORD@HOST/DATABASE`, `influxdb(s)://TOKEN@HOST?org=ORG&bucket=BUCKET`, or
@@ -362,7 +371,8 @@ def _describe(shown: Input | Output) -> str:
     protocol = f" with {shown.status.protocol}" if shown.status.protocol else ""
     limit_ms = shown.retention_hold_max_ms
     hold = f", held for at most {format_duration(limit_ms)}" if limit_ms else ""
-    return f"{shown.stream_pattern or 'all streams'} to {shown.url}{protocol}{hold}"
+    but = f" except {' '.join(shown.exclude)}" if shown.exclude else ""
+    return f"{shown.stream_pattern or 'all streams'}{but} to {shown.url}{protocol}{hold}"
 
 
 def _use(kind: Kind, target: Target, use: Callable[[RemoteConnectors[Any]], Awaitable[T]]) -> T:
@@ -400,6 +410,12 @@ def _note_problems(kind: Kind, each: Input | Output) -> None:
     for refusal in status.refusals:
         what = "had a problem with" if kind == "input" else "parked"
         note(one_line(f"{each.name} {what} {refusal.subject}: {refusal.reason}"))
+    if status.is_behind:
+        note(
+            one_line(
+                f"{each.name} has a target with events of this site that this store lacks: see `shoal status`"
+            )
+        )
     for warning in status.warnings:
         note(one_line(f"{each.name} warns: {warning}"))
 

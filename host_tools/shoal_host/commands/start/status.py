@@ -41,14 +41,15 @@ _PATIENCE_S: Final = 2.0
 def status(*, target: Target, as_json: bool) -> None:
     """Show the state of a node and its cluster, and every problem with what to do about it.
 
-    The disk is that of the member that fills up first. Streams, events, connectors, alarms, subscriptions and
-    retention are those of --store. What the token may not see is listed as not checked.
+    The disk is that of the member that fills up first. Streams, events, connectors, sites, alarms, subscriptions
+    and retention are those of --store. What the token may not see is listed as not checked.
 
     The exit code is 0 if no problem was found, and 1 if something needs attention, such as a firing alarm. It is 5
     if no node responds or the cluster accepts no writes, and 7 if a node has damaged data. Notes do not change it.
 
-    With --json it prints one document: {"ok", "node", "cluster", "disk", "backup", "store", "connectors", "alarms",
-    "problems": [{"level", "what", "do", "kind"}], "notes", "not_checked": [{"what", "why"}]}. What is unknown is null.
+    With --json it prints one document: {"ok", "node", "cluster", "disk", "backup", "store", "connectors", "sites",
+    "alarms", "problems": [{"level", "what", "do", "kind"}], "notes", "not_checked": [{"what", "why"}]}. What is unknown
+    is null.
     """
     survey = with_cluster(target, lambda client: _ask(client, target.store))
     report = report_of(survey)
@@ -98,6 +99,7 @@ def report_of(survey: Survey) -> dict[str, Any]:
         "store": {"name": survey.store}
         | {key: None if isinstance(counts, ShoalError) else counts[key] for key in ("streams", "events")},
         "connectors": _connectors(survey),
+        "sites": listed(survey, "sites"),
         "alarms": alarms and [{"name": each["name"], "firing": bool(each["firing"])} for each in alarms],
         "problems": problems,
         "notes": [printed(each) | {"kind": each.kind} for each in findings if each.level == "info"],

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import re
 import textwrap
+from datetime import UTC, datetime
 from typing import Any, Final
 
 import click
 
-from shoal.base.amounts import format_size
+from shoal.base.amounts import format_duration, format_size
 from shoal.base.text import counted
 from shoal_host.commands.start.status_problems import named
 from shoal_host.terminal.exits import one_line
 
 _LINES: Final = 22
 """With the command and the next prompt, this fills a terminal of 24 lines."""
+_SITES_NAMED: Final = 12
 _INDENT: Final = 12
 _UNKNOWN: Final = "not checked"
 _LABELS: Final = {"error": ("Error", "red"), "warning": ("Warning", "yellow"), "info": ("Note", "cyan")}
@@ -35,6 +37,7 @@ def screen(report: dict[str, Any], width: int) -> list[str]:
         "Backup": _backup(report["backup"], report["cluster"], running),
         "Store": _store(report["store"]),
         "Connectors": _connectors(report["connectors"]),
+        **({"Sites": _sites(report["sites"])} if report["sites"] else {}),
         "Alarms": _alarms(report["alarms"]),
     }
     lines = [line for label, text in facts.items() for line in _row(label, text, width)]
@@ -144,6 +147,25 @@ def _connectors(connectors: list[dict[str, str]] | None) -> str:
     parts = [counted(kinds.count(kind), kind) for kind in ("input", "output") if kind in kinds]
     others = [f"{states.count(state):,} {state}" for state in ("failing", "starting") if state in states]
     return ", ".join(parts + (others or ["all running" if len(states) > 1 else "running"]))
+
+
+def _sites(sites: list[dict[str, Any]]) -> str:
+    """Name the sites with problems first, and then those that have been silent for longest."""
+    ordered = sorted(sites, key=lambda each: (not each["problems"], each["last_sent_at"] or ""))
+    named_sites = [*map(_site, ordered[:_SITES_NAMED])]
+    if (more := len(sites) - _SITES_NAMED) > 0:
+        named_sites.append(f"and {more:,} more in `shoal site list`")
+    return "; ".join(named_sites)
+
+
+def _site(site: dict[str, Any]) -> str:
+    facts = "is refused" if site["state"] == "refused" else "has sent nothing"
+    if last := site["last_sent_at"]:
+        age_s = (datetime.now(UTC) - datetime.fromisoformat(last)).total_seconds()
+        facts = f"sent {format_duration(max(1, age_s), 's', rounded=True)} ago"
+    if site["lost"]:
+        facts += f", lost {site['lost']:,}"
+    return f"{site['name']} {facts}{', losses unknown' if site['prefix'] is None else ''}"
 
 
 def _alarms(alarms: list[dict[str, Any]] | None) -> str:

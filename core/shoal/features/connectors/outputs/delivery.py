@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Final, NamedTuple
 
 from shoal.base.silence import unless_silent
-from shoal.features.connectors.outputs.target import Refused, Suspect, Target
+from shoal.features.connectors.outputs.target import Refused, Suspect
 from shoal.types import Event
+
+Send = Callable[[Sequence[Event]], Awaitable[Mapping[int, str]]]
+"""A function that works like `Target.send`."""
 
 
 class BatchOutdated(Exception):
@@ -35,7 +38,7 @@ class Outcome(NamedTuple):
     doubt: str | None = None
 
 
-async def deliver(target: Target, events: Sequence[Event], silence_s: float) -> Outcome:
+async def deliver(send: Send, events: Sequence[Event], silence_s: float) -> Outcome:
     """Send the events. If the target refuses the whole batch, bisect the batch to find the offending events.
 
     Raises TimeoutError if nothing moves for `silence_s`, and BatchOutdated if an event has been removed meanwhile.
@@ -45,7 +48,7 @@ async def deliver(target: Target, events: Sequence[Event], silence_s: float) -> 
     begin_attempt()
     try:
         async with unless_silent(silence_s):
-            return Outcome(await target.send(events))
+            return Outcome(await send(events))
     # `Suspect` is a refusal by a rule of the target's own. If it names events, all the others were delivered.
     except Suspect as error:
         if error.refused:
@@ -54,8 +57,15 @@ async def deliver(target: Target, events: Sequence[Event], silence_s: float) -> 
     except Refused as error:
         outcome = Outcome({events[0].position: str(error)})
     # `outcome` blames the first event, so it is used only if that is the whole batch.
-    if half := len(events) // 2:
-        first = await deliver(target, events[:half], silence_s)
-        second = await deliver(target, events[half:], silence_s)
+    if half := _middle(events):
+        first = await deliver(send, events[:half], silence_s)
+        second = await deliver(send, events[half:], silence_s)
         return Outcome({**first.refused, **second.refused}, first.doubt or second.doubt)
     return outcome
+
+
+def _middle(events: Sequence[Event]) -> int:
+    """Return where to divide a batch: between two appends, unless it has only one."""
+    half = len(events) // 2
+    ends = (at for at in range(1, len(events)) if events[at - 1].epoch_us != events[at].epoch_us)
+    return min(ends, key=lambda at: abs(at - half), default=half)

@@ -29,23 +29,30 @@ from urllib.parse import quote
 
 from shoal.base.backoff import backoff
 from shoal.base.silence import unless_silent
-from shoal.errors import InvalidRequest, StreamNotFound
+from shoal.base.wildcard import covers
+from shoal.errors import InvalidRequest
 from shoal.features.connectors.connector import ConnectorContext, ConnectorError
 from shoal.features.connectors.definitions import PORTS, OutputDefinition
-from shoal.features.connectors.outputs.delivery import IS_OUTDATED, BatchOutdated, Outcome, deliver
+from shoal.features.connectors.outputs.batches import BATCH_EVENTS, BatchSize
+from shoal.features.connectors.outputs.courier import Courier, Delivered
+from shoal.features.connectors.outputs.delivery import IS_OUTDATED, BatchOutdated
 from shoal.features.connectors.outputs.place import Place
-from shoal.features.connectors.outputs.target import KeepsReceipts, Origin, Outage, Target, WrongSetup
+from shoal.features.connectors.outputs.target import (
+    BrokeOff,
+    KeepsReceipts,
+    Origin,
+    Outage,
+    Target,
+    WrongSetup,
+)
 from shoal.features.connectors.views import Counts, Refusal
 from shoal.model.encoding.names import check_text, check_writable_stream_id
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal.model.receipts import Progress
-from shoal.model.rows import POSITION, Row
+from shoal.model.rows import EPOCH_US, POSITION, Row
 from shoal.outbound.attempt import reason_for
-from shoal.store.reads.loss_records import LOSSES, lost_events
 from shoal.store.subscriptions.output_progress import OutputFeed
-from shoal.types import Event
 
-BATCH_EVENTS: Final = 1_000
 CONNECT_S: Final = 20.0
 SEND_S: Final = 15.0
 """`CONNECT_S` and `SEND_S` limit the target's silence. A batch may take any time while its bytes are moving."""
@@ -80,14 +87,12 @@ class Output:
         self._url = _checked_url(definition, context)
         self._target: Target | None = None
         self._prepared = asyncio.Event()
-        self._batch_events = BATCH_EVENTS
+        self._size = BatchSize()
+        self._skipped = 0
         self._failures = 0
         self._sent_ahead: set[int] = set()
         """The positions that the target has accepted in `_look_ahead`, and whose progress is not saved yet."""
         self._warn_after_ms = 0
-        self._counting = asyncio.Lock()
-        self._lost = self._lost_version = 0
-        """`_lost` counts the lost events in the records of `LOSSES` before the version `_lost_version`."""
 
     async def run(self) -> None:
         """Send events until cancelled. Errors of the local store are raised; errors of the destination are retried."""
@@ -102,18 +107,7 @@ class Output:
             try:
                 async with self._connected() as (target, target_id):
                     self._target = target
-                    keeper = target if isinstance(target, KeepsReceipts) else None
-                    # This is true if the target was restored or replaced, and so may lack what was sent ahead.
-                    if await self._place.follow(target_id, keeper.first_receipts if keeper else {}):
-                        self._sent_ahead = set()
-                    self._prepared.set()
-                    if keeper:
-                        async with unless_silent(SEND_S):
-                            # Shut out any other run that writes under this output's name.
-                            await self._place.fence_off(keeper)
-                    with self._store.output_progress.feed(self._context.name) as feed:
-                        IS_OUTDATED.set(feed.is_outdated)
-                        await self._send_all(feed, target, keeper)
+                    await self._use(target, target_id)
             except BatchOutdated:
                 continue  # The next feed reads what is left of the batch. The store has counted the rest as lost.
             except (Outage, WrongSetup, OSError) as error:
@@ -126,6 +120,34 @@ class Output:
                     self._context.activity.failed(_reason(error))
                 longest_s, jitter = SETUP_RETRY_S if wrong else OUTAGE_RETRY_S, random.random()  # noqa: S311
                 await asyncio.sleep(backoff(self._failures, FIRST_RETRY_S, longest_s, jitter))
+
+    async def _use(self, target: Target, target_id: str | None) -> None:
+        """Find out where to continue, and send until the connection must be opened again."""
+        account = self._place.account
+        courier = Courier(target, self._place, self._definition, self._context.activity, SEND_S)
+        keeper = courier.keeper
+        if account and keeper and keeper.standing and await account.learn(keeper.standing):
+            return
+        # This is true if the target was restored or replaced, and so may lack what was sent ahead.
+        if await self._place.follow(target_id, keeper):
+            self._sent_ahead = set()
+        self._prepared.set()
+        book = account.encoded if account else None
+        keeps_appends = self._definition.keeps_appends
+        with self._store.output_progress.feed(self._context.name, book, keeps_appends=keeps_appends) as feed:
+            IS_OUTDATED.set(feed.is_outdated)
+            if keeper:
+                await courier.state_tally(feed)
+                async with unless_silent(SEND_S):
+                    # Shut out any other run that writes under this output's name.
+                    await self._place.fence_off(keeper)
+            await self._send_all(feed, courier)
+
+    async def dismiss(self) -> None:
+        """End the finding that this store is behind its target. Raises Unavailable."""
+        if account := self._place.account:
+            await account.load()
+            await account.dismiss()
 
     async def test(self) -> None:
         """Check that a new connection to the output's destination can be opened. Raises ConnectorError, OSError."""
@@ -148,10 +170,15 @@ class Output:
         safe = self._context.activity.safe
         refusals = [Refusal(event.event_id, safe(event.reason)) for event in parked]
         protocol = getattr(self._target, "protocol", None)
+        await self._place.lost.recount()
+        if account := self._place.account:
+            await account.load()
         return Counts(
             lag=stats.lag,
+            skipped=self._skipped,
             parked=stats.parked,
-            lost=await self._count_lost(name),
+            lost=self._place.lost.removed + (account.book.tally.lost if account else 0),
+            is_behind=account is not None and account.book.is_behind,
             refusals=refusals,
             warnings=self._place.warnings.shown() + [_HIDDEN_REFUSALS] * (protocol == "MQTT 3.1.1"),
             protocol=protocol,
@@ -164,6 +191,9 @@ class Output:
     @asynccontextmanager
     async def _connected(self) -> AsyncIterator[tuple[Target, str | None]]:
         origin = _origin(self._context)._replace(receipt_ids=self._place.saved.ledger.asked())
+        if account := self._place.account:
+            await account.load()
+            origin = origin._replace(report=account.introduction(continues=bool(self._place.saved.target_id)))
         target = create_target(self._url, origin, self._place.warnings.add)
         try:
             async with unless_silent(CONNECT_S):
@@ -172,19 +202,21 @@ class Output:
         finally:
             await target.close()
 
-    async def _send_all(self, feed: OutputFeed, target: Target, keeper: KeepsReceipts | None) -> None:
+    async def _send_all(self, feed: OutputFeed, courier: Courier) -> None:
         """Send batches until the target fails, the feed must be opened again, or the store begins a new history.
 
         Progress is saved while the next batch is being sent.
         """
         activity = self._context.activity
         place = self._place
+        keeper = courier.keeper
         is_confirmed = False
         while self._history == self._store.history:
-            rows = await feed.next(self._batch_events)
+            rows = await feed.next(self._size.events, self._size.split_us)
             if not rows:
                 await feed.saved()
-                if keeper and not is_confirmed:
+                has_news = await courier.state_tally(feed, is_due=not is_confirmed)
+                if keeper and (has_news or not is_confirmed):
                     await self._confirm(keeper)
                 if activity.state != "running":
                     activity.succeeded()
@@ -196,35 +228,41 @@ class Output:
             if keeper:
                 # A replay does not advance the output, so it gets no receipt.
                 keeper.ledger = None if feed.is_replay(rows) else place.saved.ledger
+                await courier.state_tally(feed)
             try:
-                refused, doubt = await self._deliver(target, rows)
-            except (Outage, WrongSetup, OSError, BatchOutdated):
-                # Halve the batch size, in case the target needs too long to store so much, or is often interrupted.
-                self._batch_events = max(1, len(rows) // 2)
+                refused, doubt, accepted, skipped = await self._deliver(
+                    courier, rows, is_partial=feed.is_partial
+                )
+            except (Outage, WrongSetup, OSError, BatchOutdated) as error:
+                self._size.failed(rows, broke_off=isinstance(error, BrokeOff | OSError))
                 await feed.saved()
                 raise
-            self._batch_events = min(BATCH_EVENTS, 2 * self._batch_events)
+            self._size.succeeded()
             self._failures = 0
             await place.note(keeper.last_receipt if keeper else {})
-            if feed.is_replay(rows) and (accepted := {row[POSITION] for row in rows} - refused.keys()):
+            if feed.is_replay(rows) and accepted:
                 # Earlier receipts reach beyond these events, which the target did not have then. If it is restored to
                 # such a receipt, they must be sent again. So those receipts get a limit just before the first of them.
                 await place.next_round(min(accepted))
                 is_confirmed = False
             # Refused events are parked despite a doubt only if the target has shown that it works, by accepting part of
             # this batch or a later event. Replayed events need no such proof, because they are parked already.
-            target_works = len(refused) < len(rows) or rows[0][POSITION] < max(self._sent_ahead, default=0)
+            target_works = bool(accepted) or rows[0][POSITION] < max(self._sent_ahead, default=0)
             if doubt is not None and not target_works and not feed.is_replay(rows):
                 await feed.saved()
                 activity.failed(f"{doubt}. If the target accepts a later event, the refused ones are parked")
                 if keeper:
                     keeper.ledger = None  # a receipt for a later event would cover the waiting ones
+                    await courier.state_tally(feed)
                 # Afterwards, `run` opens the feed again, so that this batch is sent once more.
-                await self._look_ahead(feed, target, rows[0])
+                await self._look_ahead(feed, courier, rows)
                 return
+            if place.account and not feed.is_replay(rows):
+                place.account.count(rows, is_partial=feed.is_partial)
             await feed.finish(rows, refused)
-            self._sent_ahead.difference_update(row[POSITION] for row in rows)
-            activity.succeeded(len(rows) - len(refused))
+            early = self._sent_ahead and self._sent_ahead.intersection(row[POSITION] for row in rows)
+            self._sent_ahead -= early
+            activity.succeeded(max(0, len(accepted) + len(early) - skipped))
             self._log_refusals(refused)
         await feed.saved()
 
@@ -242,17 +280,19 @@ class Output:
                 await keeper.confirm(name.partition(".")[2], Progress(former.round, former.limit or 0))
         await place.note(keeper.last_receipt)
 
-    async def _look_ahead(self, feed: OutputFeed, target: Target, first: Row) -> None:
+    async def _look_ahead(self, feed: OutputFeed, courier: Courier, waiting: Sequence[Row]) -> None:
         """Offer each later event once, to learn whether the target refuses everything. Return when it accepts one.
 
-        No progress is saved. The `first` waiting event always goes first, so that a repaired target gets it in order.
+        No progress is saved. The first `waiting` append always goes first, so that a repaired target gets it in order.
         """
+        first = waiting[:1]
+        if self._definition.keeps_appends:
+            first = [row for row in waiting if row[EPOCH_US] == waiting[0][EPOCH_US]]
         idle_retries = 0
         while idle_retries < IDLE_RETRIES:
             later = await feed.look_ahead(BATCH_EVENTS)
-            for rows in ([first], later):
-                refused, _ = await self._deliver(target, rows)
-                self._sent_ahead = {row[POSITION] for row in rows} - refused.keys()
+            for rows in (first, later):
+                self._sent_ahead = (await self._deliver(courier, rows)).accepted
                 if self._sent_ahead:
                     return
             await asyncio.sleep(FIRST_RETRY_S)
@@ -260,14 +300,11 @@ class Output:
                 idle_retries += 1
                 await _woken_within(feed, backoff(idle_retries, FIRST_RETRY_S, SETUP_RETRY_S))
 
-    async def _deliver(self, target: Target, rows: Sequence[Row]) -> Outcome:
+    async def _deliver(self, courier: Courier, rows: Sequence[Row], *, is_partial: bool = False) -> Delivered:
         """Send the events, except those that `_look_ahead` has delivered."""
-        events = [Event.of_row(row) for row in rows if row[POSITION] not in self._sent_ahead]
-        if prefix := self._definition.prefix:
-            for event in events:
-                event.stream_id = prefix + event.stream_id
-        refused, doubt = await deliver(target, events, SEND_S)
-        return Outcome({at: self._context.activity.safe(reason) for at, reason in refused.items()}, doubt)
+        delivered = await courier.deliver(rows, self._sent_ahead, is_partial=is_partial)
+        self._skipped += delivered.skipped
+        return delivered
 
     def _log_refusals(self, refused: Mapping[int, str]) -> None:
         if refused and (now_ms := self._context.clock.monotonic_ms()) >= self._warn_after_ms:
@@ -279,24 +316,6 @@ class Output:
                 name,
                 reason,
             )
-
-    async def _count_lost(self, subscription: str) -> int:
-        """Return how many events were removed from the store before this output could send them.
-
-        The count comes from the `LOSSES` stream. Each call reads only the records added since the previous call.
-        """
-        # This is the store's position when the output was created. Earlier records are of a former output of its name.
-        created = self._place.saved.created
-        async with self._counting:
-            with suppress(StreamNotFound):  # nothing was ever lost
-                while events := await self._store.streams.read(
-                    LOSSES, self._lost_version, BATCH_EVENTS, consistency="local", allow_removed=True
-                ):
-                    self._lost += sum(
-                        lost_events(each, subscription) for each in events if each.position > created
-                    )
-                    self._lost_version = events[-1].version + 1
-        return self._lost
 
 
 async def _woken_within(feed: OutputFeed, timeout_s: float | None) -> bool:
@@ -346,6 +365,12 @@ def _checked_url(definition: OutputDefinition, context: ConnectorContext) -> str
     limits = context.store.limits
     if definition.stream_pattern is not None:
         check_text(definition.stream_pattern, limits.stream_id_bytes, "/stream_pattern")
+    for number, pattern in enumerate(definition.exclude or ()):
+        check_text(pattern, limits.stream_id_bytes, f"/exclude/{number}")
+        if covers(pattern, definition.choice.pattern):
+            raise InvalidRequest(f"{pattern!r} leaves out all of the output's streams", pointer="/exclude")
+    if definition.merge and not definition.is_to_shoal:
+        raise InvalidRequest("only an output to another shoal can merge", pointer="/merge")
     if definition.prefix is not None:
         check_writable_stream_id(definition.prefix, limits, "/prefix")
     if definition.table is not None:

@@ -29,23 +29,27 @@ from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 import aiohttp
 import msgspec
+from msgspec.structs import replace
 
 from shoal.client.http_messages import HISTORY
 from shoal.client.node_selection import NodeView
 from shoal.client.problems import error_of
-from shoal.errors import Forbidden, InvalidRequest, OtherHistory, OutdatedNode, Unauthorized
+from shoal.errors import AlreadyExists, Forbidden, InvalidRequest, OtherHistory, OutdatedNode, Unauthorized
 from shoal.features.connectors.definitions import server_of
 from shoal.features.connectors.outputs.http_session import HttpSession
 from shoal.features.connectors.outputs.ledger import Ledger
-from shoal.features.connectors.outputs.target import Origin, Outage, Refused, Suspect, WrongSetup
+from shoal.features.connectors.outputs.target import BrokeOff, Origin, Outage, Refused, Suspect, WrongSetup
 from shoal.model.event_copies import Received, encode_copies
 from shoal.model.receipts import PROGRESS, RECEIPTS, Progress, encode_progress, parse_receipts
+from shoal.model.sites.reports import SITE, Standing, Tally, encode_report
 from shoal.outbound.attempt import verifying_context
 from shoal.system.tls import client_context
 from shoal.types import JSON, Event
 
 RESPONSE_BYTES: Final = 4 * 1024 * 1024
 DENIED_STREAMS: Final = 1_000
+INLINE_EVENTS: Final = 16
+INLINE_EVENT_BYTES: Final = 1_024
 
 _NOT_SHOAL: Final = "the server does not respond like a shoal node: check the scheme, the host and the port"
 _NO_PLACEHOLDERS: Final = (
@@ -88,18 +92,27 @@ class OtherShoal:
         self.last_receipt: Mapping[str, Progress] = {}
         self._given: Mapping[str, Progress] = {}
         """The receipts that the target has saved on this connection."""
+        self._report = origin.report
+        self.standing: Standing | None = None
+        self.tally: Tally | None = None
+        self.skipped = 0
 
     async def connect(self) -> str:
         """Send an empty batch, and return the target store's history id, which changes when a backup is restored."""
         tls = await asyncio.to_thread(self._tls) if self._url.startswith("https:") else None
         self._session = HttpSession(tls, RESPONSE_BYTES, decompress=False)
         await self._require_release()
-        _, history, self.first_receipts = await self._post([], {RECEIPTS: ",".join(self._origin.receipt_ids)})
+        received, history, self.first_receipts = await self._post(
+            [], {RECEIPTS: ",".join(self._origin.receipt_ids)}
+        )
         if history == self._origin.history:
             raise WrongSetup("the target is the output's own store: name another node or store")
         # Send the target store's history id with every batch. Restoring that store from a backup changes the id, and
         # the store then refuses the batches.
         self._headers[HISTORY] = history
+        self.standing = received.site
+        if self._report is not None and self.standing is not None:
+            self._report = replace(self._report, continues=True, follows=self.standing.run)
         return history
 
     async def _require_release(self) -> None:
@@ -131,7 +144,9 @@ class OtherShoal:
             else {}
         )
         try:
-            refused, _, saved = await self._post(events, claim)
+            received, _, saved = await self._post(events, claim)
+            refused = received.refused
+            self.skipped += received.skipped
             self.last_receipt = saved or self.last_receipt
             self._given = {**self._given, **saved}
         except Suspect as error:
@@ -158,9 +173,15 @@ class OtherShoal:
 
     async def _post(
         self, events: Sequence[Event], headers: dict[str, str]
-    ) -> tuple[dict[int, str], str, dict[str, Progress]]:
-        """Post a batch. Return the reason for each refused event by index, the target's history, and its receipts."""
-        body = await asyncio.to_thread(lambda: gzip.compress(encode_copies(events), compresslevel=3))
+    ) -> tuple[Received, str, dict[str, Progress]]:
+        """Post a batch. Return the response, the target's history, and its receipts."""
+        # Handing over to a thread costs more than encoding a few small events.
+        is_small = len(events) <= INLINE_EVENTS and all(
+            len(each.data_raw) + len(each.metadata_raw or b"") <= INLINE_EVENT_BYTES for each in events
+        )
+        body = _body_of(events) if is_small else await asyncio.to_thread(_body_of, events)
+        if self._report is not None:
+            headers = headers | {SITE: encode_report(replace(self._report, tally=self.tally))}
         response, raw = await self._request("POST", self._url, self._headers | headers, body)
         if response.status != HTTPStatus.OK:
             failure = _failure(
@@ -174,7 +195,7 @@ class OtherShoal:
             )
         receipts = parse_receipts(response.headers.get(RECEIPTS, ""))
         try:
-            return msgspec.json.decode(raw, type=Received).refused, response.headers[HISTORY], receipts
+            return msgspec.json.decode(raw, type=Received), response.headers[HISTORY], receipts
         except (ValueError, KeyError):
             raise WrongSetup(_NOT_SHOAL) from None
 
@@ -196,12 +217,17 @@ class OtherShoal:
         except aiohttp.ClientResponseError:
             raise WrongSetup(_NOT_SHOAL) from None
         except aiohttp.ClientError:
-            raise Outage("the target closed the connection: if that persists, check the scheme") from None
+            advice = "" if HISTORY in self._headers else ": if that persists, check the scheme"
+            raise BrokeOff(f"the target closed the connection{advice}") from None
 
     async def close(self) -> None:
         """Close the connection."""
         if self._session is not None:
             await self._session.close()
+
+
+def _body_of(events: Sequence[Event]) -> bytes:
+    return gzip.compress(encode_copies(events), compresslevel=3)
 
 
 def _failure(status: int, body: bytes, *, from_shoal: bool) -> Exception:
@@ -226,15 +252,15 @@ def _failure(status: int, body: bytes, *, from_shoal: bool) -> Exception:
             if by_stream
             else WrongSetup(text)
         )
-    if (
-        status >= HTTPStatus.INTERNAL_SERVER_ERROR
-        or status in {408, 409, 429}
-        or isinstance(error, OtherHistory)
-    ):
-        return Outage(f"the target is unavailable: {detail}")
+    is_temporary = status >= HTTPStatus.INTERNAL_SERVER_ERROR or status in {408, 409, 429}
+    if (is_temporary or isinstance(error, OtherHistory)) and not isinstance(error, AlreadyExists):
+        # The target, or a proxy, gives up on a request that takes too long. All else is no matter of the batch's size.
+        is_late = status == HTTPStatus.REQUEST_TIMEOUT or (not from_shoal and status in {502, 504})
+        return (BrokeOff if is_late else Outage)(f"the target is unavailable: {detail}")
     # A JSON pointer blames the body. Any other pointer names something else, such as a parameter.
     if isinstance(error, InvalidRequest) and error.pointer[:1] in {"", "/"}:
         return Refused(detail)
     if not from_shoal:
         return WrongSetup(f"{_NOT_SHOAL} (status {status})")
-    return WrongSetup(f"the receiving shoal node must be reconfigured: {detail}")
+    what = "refuses this store" if isinstance(error, AlreadyExists) else "must be reconfigured"
+    return WrongSetup(f"the receiving shoal node {what}: {detail}")

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -34,13 +34,16 @@ from msgspec.structs import replace
 
 from shoal.features.connectors.connector import ConnectorContext
 from shoal.features.connectors.definitions import OutputDefinition
+from shoal.features.connectors.outputs.account import STREAMS_NAMED, Account
 from shoal.features.connectors.outputs.changes import Saved
 from shoal.features.connectors.outputs.ledger import Entry
+from shoal.features.connectors.outputs.lost_events import LostEvents
 from shoal.features.connectors.outputs.target import KeepsReceipts
 from shoal.features.connectors.outputs.target_warnings import TargetWarnings
+from shoal.model.delivery.stream_choice import StreamChoice
 from shoal.model.receipts import Progress, is_behind
+from shoal.model.sites.reports import Standing
 
-STREAMS_NAMED: Final = 3
 _MAY_LACK: Final = "the target may lack events that were removed here"
 _LOST_AT_BOTH_ENDS: Final = (
     "the target may lack events that this store sent before its own restore, and no longer has. "
@@ -68,6 +71,8 @@ class Place:
         initial = Saved(head if definition.start == "now" else 0, head, restart=True)
         self.saved = msgspec.json.decode(context.saved, type=Saved | None) or initial
         self.warnings = TargetWarnings(self.saved.warnings, context.activity, context.clock)
+        self.lost = LostEvents(self._progress, self._name, self.saved.created)
+        self.account = Account(definition, context, self.lost) if definition.is_to_shoal else None
         self._given: Mapping[str, Progress] = {}
         """The receipts that the target has last confirmed. If it later has older ones, its disk went back."""
         self.owed: dict[str, Entry] = {}
@@ -81,8 +86,14 @@ class Place:
     @property
     def is_prepared(self) -> bool:
         """Whether the subscription exists, and fits the saved state."""
-        pattern = self._definition.stream_pattern
-        return not self.saved.restart and self._progress.is_prepared(self._name, pattern, self.saved.after)
+        known = self._choice
+        return known is not None and self._definition.choice.includes(known)
+
+    @property
+    def _choice(self) -> StreamChoice | None:
+        """The streams of the subscription, or None if the output needs a new subscription."""
+        known = None if self.saved.restart else self._progress.choice(self._name, self.saved.after)
+        return known if known is not None and known.includes(self._definition.choice) else None
 
     @property
     def has_its_hold(self) -> bool:
@@ -115,32 +126,62 @@ class Place:
             if ledger.history != store.history:
                 ledger = replace(ledger, sender=secrets.token_hex(8), history=store.history)
                 ledger = ledger.next_round(self.reached)
-        await self._save(replace(self.saved, restart=not self.is_prepared, ledger=ledger))
+        if account := self.account:
+            await account.load()
+            await account.prepare()
+        await self._save(replace(self.saved, restart=self._choice is None, ledger=ledger))
         if self.saved.restart:
-            await self._progress.restart(self._name, definition.stream_pattern, self.saved.after)
-            # The subscription holds the events from now on, so no removal can follow this check unnoticed.
-            self.warnings.forget(_MAY_LACK)
-            await self._note_gap(self.saved.after)
-            await self._save(replace(self.saved, restart=False))
+            await self._restart()
+        elif not self.is_prepared:
+            if account:
+                await account.begin_count(account.book.tally.sent)
+            await self._progress.narrow(self._name, definition.choice)
         if not self.has_its_hold:
             await self._progress.limit_hold(self._name, definition.retention_hold_max_ms or None)
 
-    async def follow(self, target_id: str | None, receipts: Mapping[str, Progress]) -> bool:
-        """If the target was restored or replaced, continue from its receipt, or else send everything again.
+    async def _restart(self) -> None:
+        after = self.saved.after
+        await self._progress.restart(self._name, self._definition.choice, after)
+        # The subscription holds the events from now on, so no removal can follow the check unnoticed.
+        self.warnings.forget(_MAY_LACK)
+        # For a refill of another shoal, `follow` lets the account do the check.
+        if self.account is None or not self.saved.is_refill:
+            offered = [each.choice for each in self.saved.offered if each.after <= after < each.through]
+            streams = await self._progress.shortened_streams(
+                self._name, after, STREAMS_NAMED + 1, but=offered
+            )
+            self._note_gap(streams)
+            if self.account is not None:
+                await self.account.begin_count(0, has_gap=bool(streams))
+        await self._save(replace(self.saved, restart=False, is_refill=False))
 
-        Return whether that was so.
-        """
+    async def follow(self, target_id: str | None, keeper: KeepsReceipts | None) -> bool:
+        """If the target was restored or replaced, go back to what it lacks, and return that this was so."""
+        standing = keeper.standing if keeper else None
+        has_gone_back = await self._go_back(target_id, keeper.first_receipts if keeper else {}, standing)
+        if self.account is not None:
+            self._note_gap(await self.account.compare(standing, self.saved.after))
+            await self._save(self.saved)
+        return has_gone_back
+
+    async def _go_back(
+        self, target_id: str | None, receipts: Mapping[str, Progress], standing: Standing | None
+    ) -> bool:
+        """Continue from the receipt of a target that has lost events, or else send everything again."""
         ledger = self.saved.ledger.compared_with(receipts)
         # `ahead` has the receipts that cover events which this store has lost in its own restore. If one of them has
         # gone back, the target has lost those events too.
         if any(ledger.ahead.get(name, 0) < position for name, position in self.saved.ledger.ahead.items()):
             self.warnings.add(_LOST_AT_BOTH_ENDS)
         await self._save(replace(self.saved, ledger=ledger))
-        # Nothing was lost if the target has the same id or none at all, and its receipts have not gone back.
-        if target_id in (None, self.saved.target_id) and not is_behind(receipts, self._given):
-            return False
         # The target needs nothing up to this position. It is None if the target has no receipt that applies.
         held_through = self.saved.ledger.held(receipts, self.reached)
+        is_rolled_back = is_behind(receipts, self._given) or bool(
+            standing and self.account and self.account.has_sent_beyond(standing, held_through or 0)
+        )
+        # Nothing was lost if the target has the same id or none at all, and its disk has not gone back.
+        if target_id in (None, self.saved.target_id) and not is_rolled_back:
+            return False
         # No target was recorded, so this one replaces none.
         if held_through is None and self.saved.target_id is None:
             await self._save(replace(self.saved, target_id=target_id))
@@ -156,12 +197,12 @@ class Place:
             "sends all events again" if held_through is None else f"continues after position {held_through}"
         )
         _log.warning("output %r %s: its target was restored, moved or replaced", self._name, what)
+        await self._save(replace(self.saved, offered=()))
         if held_through is None:
-            await self._save(replace(self.saved.rewound(), target_id=target_id, restart=True))
+            await self._save(replace(self.saved.rewound(), target_id=target_id, restart=True, is_refill=True))
             await self.prepare()
         else:
             await self._progress.move(self._name, held_through)
-            await self._note_gap(held_through)
             await self._save(
                 replace(self.saved, target_id=target_id, since=min(self.saved.since, held_through))
             )
@@ -185,17 +226,16 @@ class Place:
         self._given = receipts or self._given
         await self._save(replace(self.saved, ledger=self.saved.ledger.noted(receipts)))
 
-    async def _note_gap(self, after: int) -> None:
-        """Warn if events after this position were removed."""
-        if cut_streams := await self._progress.cut_streams(
-            self._definition.stream_pattern, after, STREAMS_NAMED + 1
-        ):
-            streams = ", ".join(map(repr, cut_streams[:STREAMS_NAMED])) + " and others" * (
-                len(cut_streams) > STREAMS_NAMED
+    def _note_gap(self, streams: Sequence[str]) -> None:
+        """Warn if any streams have lost events after the position that the output has reached."""
+        if streams:
+            after = f" after position {self.reached}" if self.reached else ""
+            named = ", ".join(map(repr, streams[:STREAMS_NAMED])) + " and others" * (
+                len(streams) > STREAMS_NAMED
             )
             self.warnings.add(
-                f"{_MAY_LACK}{f' after position {after}' if after else ''}, in {streams}. The rest is sent, but no "
-                "snapshots or roll-ups, so totals there may be wrong. An archive or a backup may have the events"
+                f"{_MAY_LACK}{after}, in {named}. The rest is sent, but no snapshots or roll-ups, so totals there may "
+                "be wrong. An archive or a backup may have the events"
             )
             # The owed receipts would claim the removed events, which a restore of this store could otherwise still
             # send.

@@ -37,7 +37,14 @@ from shoal.features.connectors.outputs.postgresql_table import (
     quoted,
     to_rows,
 )
-from shoal.features.connectors.outputs.target import Outage, Refused, Suspect, WrongSetup, url_options
+from shoal.features.connectors.outputs.target import (
+    BrokeOff,
+    Outage,
+    Refused,
+    Suspect,
+    WrongSetup,
+    url_options,
+)
 from shoal.outbound.attempt import verifying_context
 from shoal.types import Event
 
@@ -69,6 +76,7 @@ class Postgresql:
     _socket: Any = None
     # The id changes when the table is replaced. `connect` returns it, so that the caller then sends the events again.
     _table_id = ""
+    skipped = 0
 
     def __init__(self, url: str) -> None:
         options = url_options(url, ("table", "sslmode", "sslrootcert"))
@@ -235,6 +243,7 @@ class Postgresql:
         import asyncpg
 
         table = self._table
+        skipped = 0
         await connection.execute(_BEGIN)
         try:
             await connection.copy_records_to_table(
@@ -245,11 +254,15 @@ class Postgresql:
             # row-level security.
             await connection.execute(f"ROLLBACK; {_BEGIN}")
             begin_attempt()
-            await connection.execute(table.insert, *([row[n] for row in rows] for n in range(len(COLUMNS))))
+            tag = await connection.execute(
+                table.insert, *([row[n] for row in rows] for n in range(len(COLUMNS)))
+            )
+            skipped = len(rows) - int(tag.rpartition(" ")[2])  # The tag is "INSERT 0 COUNT".
         # Another output, or a test of this one, may have recreated a dropped table since this connection was opened.
         if await connection.fetchval(FIND_ID, table.name) != self._table_id:
             raise Outage(f"the table {table.name} was replaced, and will be filled again")
         await connection.execute("COMMIT")
+        self.skipped += skipped
 
     async def close(self) -> None:
         """End the connection without waiting for the server."""
@@ -292,4 +305,4 @@ def _translated_errors(remedies: Mapping[str, str] | None = None) -> Iterator[No
     except asyncpg.PostgresError as error:
         raise failure_of(_fields(error), remedies or {}) from None
     except (asyncpg.InterfaceError, asyncpg.InternalClientError):
-        raise Outage("the connection to PostgreSQL was lost; if this repeats, check the port") from None
+        raise BrokeOff("the connection to PostgreSQL was lost; if this repeats, check the port") from None

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from shoal.base.text import escape_controls
 from shoal.features.connectors.outputs.postgresql_table import COLUMNS, KEY
-from shoal.features.connectors.outputs.target import Outage, Suspect, WrongSetup
+from shoal.features.connectors.outputs.target import BrokeOff, Outage, Suspect, WrongSetup
 
 DENIED: Final = "42501"
 NO_SCHEMA: Final = "3F000"
@@ -51,7 +51,8 @@ def failure_of(error: Mapping[str, Any], remedies: Mapping[str, str]) -> Outage 
     if state == "08P01":  # PgBouncer uses this code for most errors, including a failed login.
         return Outage(f"{message}; if this repeats, check the user, the password and the database")
     if state.startswith(_TEMPORARY):
-        return Outage(message)
+        # Class 08 has the lost connections, and the others are timeouts that a large batch can cause.
+        return (BrokeOff if state.startswith(("08", "25P03", "57014")) else Outage)(message)
     return Suspect(f"{message}; {_remedy_for_row(error)}")
 
 

@@ -12,11 +12,16 @@ from urllib.parse import parse_qsl, urlsplit
 
 from shoal.features.connectors.outputs.ledger import Ledger
 from shoal.model.receipts import Progress
+from shoal.model.sites.reports import Report, Standing, Tally
 from shoal.types import Event
 
 
 class Outage(Exception):
     """The output's destination is temporarily unavailable, and is expected to recover by itself."""
+
+
+class BrokeOff(Outage):
+    """The transfer of a batch ended early, so a smaller batch might get through."""
 
 
 class WrongSetup(Exception):
@@ -47,13 +52,14 @@ class Origin(NamedTuple):
     """Identifies where sent events come from: the output connector's name, the store's name, and `history`.
 
     `history` is the id of the store's event log. It changes when the store is restored from a backup, for example.
-    `receipt_ids` name the receipts that targets have saved for the output.
+    `receipt_ids` name the receipts that targets have saved for the output, and `report` introduces it to another shoal.
     """
 
     output: str
     store: str
     history: str
     receipt_ids: tuple[str, ...] = ()
+    report: Report | None = None
 
 
 class Target(Protocol):
@@ -88,13 +94,24 @@ class Target(Protocol):
 
 
 @runtime_checkable
+class SkipsRepeats(Protocol):
+    """A target that can tell how many events it already had. It adds them to `skipped`, which the caller resets."""
+
+    skipped: int
+
+
+@runtime_checkable
 class KeepsReceipts(Protocol):
     """A target that records how far the output has come.
 
     While `ledger` is set, `send` asks for a receipt through its last event. `first_receipts` has the receipts that the
     target had at `connect`, and `last_receipt` the one that it has saved last.
+
+    Each later request states the `tally`. `standing` is the target's record at `connect`, unless it keeps none.
     """
 
+    tally: Tally | None
+    standing: Standing | None
     ledger: Ledger | None
     first_receipts: Mapping[str, Progress]
     last_receipt: Mapping[str, Progress]

@@ -1,0 +1,90 @@
+"""Says what may be wrong with a centre's copy of each site."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+
+from shoal.base.findings import Finding, Level, command, label
+from shoal.base.text import counted, escape_controls
+from shoal.model.sites.registry import Faults, Record, Sender
+from shoal.model.sites.reports import Tally
+from shoal.types import timestamp
+
+Listed = tuple[Sender, Record]
+
+
+def findings_of(store: str, listed: Iterable[Listed]) -> list[Finding]:
+    """Return at most one finding of each kind for each site."""
+    sites: defaultdict[str, list[Listed]] = defaultdict(list)
+    for sender, record in listed:
+        sites[sender.name].append((sender, record))
+    return [finding for name in sorted(sites) for finding in _of_site(store, name, sites[name])]
+
+
+def _of_site(store: str, name: str, listed: Sequence[Listed]) -> Iterator[Finding]:
+    shown = escape_controls(name)
+    dismiss = command(store, "site", "dismiss", shown)
+
+    def finding(kind: str, level: Level, what: str, remedy: str, **data: object) -> Finding:
+        what = f"{label(store, 'site', shown)} {what}"
+        return Finding(kind, level, what, remedy, name, {"site": name, **data}).in_store(store)
+
+    senders = [sender for sender, _ in listed]
+    total = _sum(record.faults for _, record in listed)
+    if total.lost or total.gaps:
+        what = (
+            f"has lost {'at least ' * bool(total.gaps)}{counted(total.lost, 'event')} that this store lacks"
+            if total.lost
+            else "has removed events that this store may lack"
+        )
+        remedy = f"Its totals here may be wrong. The site's archives or backups may have the events. Then run {dismiss}"
+        yield finding("site-lost-events", "warning", what, remedy, count=total.lost)
+    if parked := total.parked:
+        what = f"has parked {counted(parked, 'event')} that this store lacks, also if the rest of an append arrived"
+        remedy = f"At the site, `shoal output parked` says why. Send them again from there, or run {dismiss}"
+        yield finding("site-parked", "warning", what, remedy, count=parked)
+    ends = [(record.tally or Tally("")).epoch_us for sender, record in listed if sender.state == "replaced"]
+    ends += [each.missing_after_us for each in senders if each.missing_after_us is not None]
+    if ends:
+        time = timestamp(min(ends)) if min(ends) else None
+        what = (
+            f"was restored or replaced, so its events{f' after {time}' if time else ''} may be missing here"
+        )
+        remedy = f"The site may also lack events that this store has. Compare the two, and then run {dismiss}"
+        yield finding("site-replaced", "warning", what, remedy, after=time)
+    if any(each.state == "refused" for each in senders):
+        what = "sends from a store that is refused, because the prefix belongs to another store"
+        remedy = (
+            "Give that output its own --prefix, or --merge if its store replaces the other. "
+            f"If the output is gone, run {dismiss}"
+        )
+        yield finding("site-refused", "warning", what, remedy)
+    if sharing := {each.shares_with for each in senders} - {None}:
+        is_copy = "copy" in sharing
+        what = (
+            f"sends from {'copies of one store' if is_copy else 'several stores'}, whose streams merge here"
+        )
+        remedy = (
+            f"If these are different sites, give each output its own --prefix, and --from now. Run {dismiss}"
+        )
+        yield finding("site-shared", "warning" if is_copy else "info", what, remedy)
+    if total.splits:
+        is_open = any(
+            record.faults.splits and record.tally and record.tally.is_partial for _, record in listed
+        )
+        what = f"has sent {counted(total.splits, 'append')} in parts"
+        what += (
+            ", and the last one is still incomplete here"
+            if is_open
+            else ", so a query may have seen only a part"
+        )
+        remedy = (
+            f"Improve the site's link, raise this store's limits, or make smaller appends. Then run {dismiss}"
+        )
+        yield finding("site-split-append", "warning" if is_open else "info", what, remedy, count=total.splits)
+
+
+def _sum(faults: Iterable[Faults]) -> Faults:
+    columns = zip(*((each.parked, each.lost, each.gaps, each.splits) for each in faults), strict=True)
+    return Faults(*map(sum, columns))
