@@ -25,6 +25,7 @@ _ARCHIVES_FIRST: Final = (
     "Import its archives first, oldest first and into an empty stream, or pass --no-snapshot to import the events "
     "anyway"
 )
+_WHOLE_STREAMS: Final = "Export whole streams, or pass --no-snapshot to import the events anyway"
 _TO_MARK: Final = "An admin for all streams can import such a stream into a store that lacks it"
 
 
@@ -33,7 +34,7 @@ class Fit(NamedTuple):
 
     `is_unmarked` says that the stream would lack its first events, and still look whole. `is_unverified` says that
     the events would follow others that may not be the original's, and `has_deleted_events` that the original has
-    deleted those others.
+    deleted those others. `is_continued` says that a centre has events of the stream.
     """
 
     gap: str | None = None
@@ -41,6 +42,7 @@ class Fit(NamedTuple):
     is_unverified: bool = False
     snapshot: Snapshot | None = None
     has_deleted_events: bool = False
+    is_continued: bool = False
 
 
 async def fit_of(
@@ -56,7 +58,7 @@ async def fit_of(
 
     `recreated_from` is the version at which the original last began the stream again, or 0 if that is not known.
     """
-    page = await _first_page(streams, first.stream_id)
+    page = await first_page(streams, first.stream_id)
     stored_first = page and await find(streams, first.stream_id, first.event_id)
     if page is None or (stored_first and stored_first.version == page.events[0].version):
         # The stream begins with `first` in this store, or will do so.
@@ -92,7 +94,7 @@ async def _fit_at_end(
 
 async def fit_of_recreated(streams: Streams, first: Event, *, reuse_ids: bool) -> Fit:
     """Examine a stream that the original has deleted, and has begun again with `first`."""
-    page = await _first_page(streams, first.stream_id)
+    page = await first_page(streams, first.stream_id)
     if page is None or page.events[0].event_id == first.event_id:
         return Fit()
     fate = await _fate_of(streams, first)
@@ -109,16 +111,34 @@ async def fit_of_recreated(streams: Streams, first: Event, *, reuse_ids: bool) -
     )
 
 
-async def why_too_late(streams: Streams, first: Event) -> str | None:
-    """Return why a stream that the file has from version 0 must not follow what the store has of it, or None."""
-    page = await _first_page(streams, first.stream_id)
+async def fit_at_centre(streams: Streams, beginning: Beginning, usual: Fit) -> Fit:
+    """Adapt the `usual` fit to a store in which the original's output may have begun the stream."""
+    if usual.gap is not None and beginning.is_selected:
+        usual = usual._replace(gap=usual.gap.replace(_ARCHIVES_FIRST, _WHOLE_STREAMS))
+    if await first_page(streams, beginning.stream_id) is None:
+        return usual
+    # An output sends no deletes, and marks no beginning. Refusing the file for that would only delay its events.
+    if usual.has_deleted_events:
+        return Fit(is_continued=True)
+    return usual._replace(gap=None if usual.is_unmarked else usual.gap, is_continued=True)
+
+
+async def why_too_late(streams: Streams, first: Event, *, is_renamed: bool) -> str | None:
+    """Return why a stream that the file has from its beginning must not follow what the store has of it, or None.
+
+    Unrelated streams of one name may merge. But a renamed stream is the store's own, whatever their versions are.
+    """
+    page = await first_page(streams, first.stream_id)
     if page is None:
         return None
     oldest = page.events[0]
-    if oldest.version == 0 or oldest.clock_us < first.clock_us or await _fate_of(streams, first) != "unknown":
+    if (oldest.version == 0 and not is_renamed) or oldest.event_id == first.event_id:
         return None
+    if oldest.clock_us < first.clock_us or await _fate_of(streams, first) != "unknown":
+        return None
+    since = oldest.clock_time if is_renamed else f"version {oldest.version}"
     return (
-        f"the store has it from version {oldest.version}, and the file's older events would come after the newer "
+        f"the store has it from {since}, and the file's older events would come after the newer "
         "ones, so its aggregate would be wrong. Import into another store, oldest file first, or pass --no-snapshot "
         "to import the events anyway"
     )
@@ -184,7 +204,8 @@ async def save_snapshot(store: Store, snapshot: Snapshot, event: Event) -> None:
         await store.snapshots.save(stream_id, version, state, metadata)
 
 
-async def _first_page(streams: Streams, stream_id: str) -> StreamPage | None:
+async def first_page(streams: Streams, stream_id: str) -> StreamPage | None:
+    """Return a page with the stream's first event, or None if it has none."""
     # A tombstone refuses the stream's events anyway.
     with suppress(StreamNotFound, StreamTombstoned):
         return await streams.read_page(stream_id, None, 1)

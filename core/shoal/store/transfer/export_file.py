@@ -22,6 +22,7 @@ from shoal.accel import archive
 from shoal.base.text import escape_controls
 from shoal.errors import InvalidRequest, StorageError
 from shoal.model import event_json
+from shoal.store.transfer.renaming import Renaming
 from shoal.system.scratch import scratch_directory, scratch_error
 from shoal.types import JSON, Event, Snapshot
 
@@ -252,14 +253,38 @@ def _placeholder(event: Event) -> dict[str, Any]:
     return {"shoal": None} | {name: value for name, value in fields.items() if value is not UNSET}
 
 
+def _renamed_header(header: Header, renaming: Renaming) -> Header:
+    origin = {**header.origin}
+    if isinstance(archived := origin.get("stream_id"), str):
+        origin["stream_id"] = renaming(archived)
+    if not renaming.add:
+        return msgspec.structs.replace(header, origin=origin)
+    # The file is now only a part of a store. What the site has removed must not fail the queries of a centre, which
+    # probably has those events.
+    return Header(header.kind, origin | {"stream_pattern": f"{renaming.add}*"})
+
+
+def _rename(item: _EventLine | Header | _Beginning | _End, renaming: Renaming) -> None:
+    if isinstance(item, _End):
+        item.deleted_streams = [*map(renaming, item.deleted_streams)]
+        item.cut_short = [*map(renaming, item.cut_short)]
+        if renaming.add:  # as in the header
+            item.removed = NO_NAMES
+    elif not isinstance(item, Header):
+        item.stream_id = renaming(item.stream_id)
+        if isinstance(item, _Beginning) and item.snapshot is not None:
+            item.snapshot.stream_id = item.stream_id
+
+
 class Reader:
     """Yields the items of an export or archive file, using constant memory. Raises DamagedFile, OSError.
 
     The compression format is detected from the content. The file is known to be complete only once the iteration ends
-    without an error.
+    without an error. With `renaming`, the reader gives only the new stream ids, and may raise InvalidRequest.
     """
 
-    def __init__(self, file: BinaryIO, max_bytes: int = FILE_BYTES) -> None:
+    def __init__(self, file: BinaryIO, max_bytes: int = FILE_BYTES, renaming: Renaming | None = None) -> None:
+        self.renaming = renaming
         self.line = 1
         """The number of the line that was read last."""
         self.size = 0
@@ -288,15 +313,15 @@ class Reader:
             raise self._damaged(
                 f"declares format {header.format}, but this release reads {FORMAT}: update shoal"
             )
-        self.header = header
-        if not header.may_have_gaps:
+        self.header = header if renaming is None else _renamed_header(header, renaming)
+        if not (header.may_have_gaps or renaming):
             self._copy = None
 
     def again(self) -> Reader:
-        """Return a reader from the beginning. This one must have ended, and its header must say `may_have_gaps`."""
+        """Return a reader from the beginning. This one must have ended, and have `renaming` or `may_have_gaps`."""
         file = cast("BinaryIO", self._copy or self._file)
         file.seek(0)
-        return Reader(file, self._max_bytes)
+        return Reader(file, self._max_bytes, self.renaming)
 
     def _read(self, size: int) -> bytes:
         piece = self._file.read(size)
@@ -308,8 +333,11 @@ class Reader:
         return piece
 
     def __iter__(self) -> Iterator[Event | Beginning]:
+        renaming = self.renaming
         for line in self._lines:
             item = self._decoded(line)
+            if renaming is not None:
+                _rename(item, renaming)
             if isinstance(item, _EventLine):
                 if item.recreated:
                     yield Beginning(item.stream_id, item.version, recreated=True)

@@ -9,10 +9,13 @@ from typing import Final
 
 import click
 
-from shoal.errors import Forbidden, NotFound, ShoalError
+from shoal.errors import Forbidden, InvalidRequest, NotFound, ShoalError
+from shoal.model.encoding.names import SYSTEM_PREFIX, check_text
 from shoal.store.api import Store
+from shoal.store.common.checks import UNLIMITED
 from shoal.store.transfer.export_file import FILE_BYTES, DamagedFile, Reader
 from shoal.store.transfer.importing import Import
+from shoal.store.transfer.renaming import Renaming
 from shoal_host.arguments.amounts import Size
 from shoal_host.arguments.options import Target, environment, examples, target_options
 from shoal_host.event_files.deleted_streams import deleted_fields, deleted_notes
@@ -28,9 +31,29 @@ _REMOVED: Final = (
 _DELETED: Final = "and may be incomplete here, so remove those that were imported with `shoal delete`"
 
 
+def _checked_prefix(_context: click.Context, _option: click.Parameter, prefix: str | None) -> str:
+    if prefix is None:
+        return ""
+    try:
+        # An empty one comes from a variable that is not set, and would merge the streams of several sites.
+        check_text(prefix, UNLIMITED.stream_id_bytes, "a prefix")
+    except InvalidRequest as error:
+        raise click.BadParameter(error.detail) from error
+    if prefix.startswith(SYSTEM_PREFIX):
+        raise click.BadParameter(
+            f"only system streams begin with {SYSTEM_PREFIX!r}, and they are not imported"
+        )
+    return prefix
+
+
 @click.command(
     "import",
-    epilog=examples("shoal import all.jsonl.zst", "shoal import freezer.jsonl --url http://other-board:4589"),
+    epilog=examples(
+        "shoal import all.jsonl.zst",
+        "shoal import freezer.jsonl --url http://other-board:4589",
+        "shoal import from-centre.jsonl --remove-prefix k1/",
+        "shoal import from-site.jsonl --add-prefix k1/",
+    ),
 )
 @click.argument(
     "files",
@@ -49,6 +72,16 @@ _DELETED: Final = "and may be incomplete here, so remove those that were importe
     is_flag=True,
     help="Also import events whose ids belonged to a deleted stream. This undoes a soft delete.",
 )
+@click.option(
+    "--remove-prefix",
+    callback=_checked_prefix,
+    help="Take this off the front of each stream's name. A file that has other streams is refused.",
+)
+@click.option(
+    "--add-prefix",
+    callback=_checked_prefix,
+    help="Put this in front of each stream's name, as an output's --prefix does. It applies after --remove-prefix.",
+)
 @click.option("--create-store", is_flag=True, help="Create --store if it is missing.")
 @click.option(
     "--max-size",
@@ -63,6 +96,8 @@ def import_files(
     *,
     no_snapshot: bool,
     reuse_ids: bool,
+    remove_prefix: str,
+    add_prefix: str,
     create_store: bool,
     max_size: int,
     target: Target,
@@ -85,7 +120,9 @@ def import_files(
     may not be the original's. With --no-snapshot, "without_beginning" names those that lack their first events but
     look whole, and "with_deleted_events" those that still have events which the original has deleted.
     "not_kept" lists what else differs: unselected, deletes, removed_names, order or appends.
+    With --add-prefix, "older" counts for each stream the events that were left out because they precede the store's.
     """
+    renaming = Renaming(remove_prefix, add_prefix) if remove_prefix or add_prefix else None
 
     async def run() -> Import:
         async with environment().connect(target) as store:
@@ -93,7 +130,7 @@ def import_files(
             try:
                 if create_store:
                     await _create_if_missing(store)
-                await _import_all(job, store, files, max_size)
+                await _import_all(job, store, files, max_size, renaming)
             except ShoalError as error:
                 _explain(error, job, as_json=as_json)
                 raise
@@ -114,11 +151,13 @@ def import_files(
         )
 
 
-async def _import_all(job: Import, store: Store, files: tuple[Path, ...], max_size: int) -> None:
+async def _import_all(
+    job: Import, store: Store, files: tuple[Path, ...], max_size: int, renaming: Renaming | None
+) -> None:
     """Import the files in order. Raises ShoalError for every kind of failure."""
     for path in files:
         try:
-            await _import_one(job, store, path, max_size)
+            await _import_one(job, store, path, max_size, renaming)
         except DamagedFile as error:
             raise DamagedFile(f"{path}: {error}", file=str(path), **error.facts) from error
         except OSError as error:
@@ -129,10 +168,12 @@ async def _import_all(job: Import, store: Store, files: tuple[Path, ...], max_si
         raise Failure(f"{len(job.refused):,} of the streams could not be imported", CONFLICT)
 
 
-async def _import_one(job: Import, store: Store, path: Path, max_size: int) -> None:
+async def _import_one(
+    job: Import, store: Store, path: Path, max_size: int, renaming: Renaming | None
+) -> None:
     with await asyncio.to_thread(path.open, "rb") as file:
         size = (await asyncio.to_thread(path.stat)).st_size
-        reader = await asyncio.to_thread(Reader, file, max_size)
+        reader = await asyncio.to_thread(Reader, file, max_size, renaming)
         if reader.header.origin.get("store") == store.name != "main":
             # The file was exported from a store of this name, so --store is not a typing error.
             await _create_if_missing(store)
@@ -183,6 +224,11 @@ def _warnings(job: Import, *, is_complete: bool = True) -> list[str]:
     warnings = (difference_notes(job.differences) if has_copied else []) + deleted_notes(
         job.deleted, _DELETED
     )
+    if job.older:
+        warnings.append(
+            "these streams begin later in this store than in the file, so their older events were left out. To read "
+            f"those, keep the file, or import it with another prefix: {named(sorted(job.older))}"
+        )
     if newer := sorted(job.revivals.with_newer_events):
         warnings.append(
             "these streams have newer events before the imported ones, and retention would remove those first. "
@@ -206,6 +252,7 @@ def _counts(job: Import) -> dict[str, object]:
     streams = {
         "with_newer_events": sorted(job.revivals.with_newer_events),
         "incomplete": sorted(job.revivals.incomplete),
+        "older": dict(job.older),
     }
     found = {name: value for name, value in (*rare.items(), *streams.items()) if value}
     return counts | found | difference_fields(job.differences) | deleted_fields(job.deleted)
@@ -215,6 +262,7 @@ def _summary(job: Import) -> str:
     rare = {
         "were removed earlier and not restored": job.duplicates.removed,
         "were sent before to streams that the token may not read": job.duplicates.unchecked,
+        "were older than their streams here and left out": job.older.total(),
         "of refused or system streams were left out": job.left_out,
     }
     rest = "".join(f", {count:,} {what}" for what, count in rare.items() if count)
