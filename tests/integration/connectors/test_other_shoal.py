@@ -97,7 +97,7 @@ async def test_every_kind_of_event_arrives_unchanged_and_in_the_order_of_the_sto
     assert (await shared_node.call("POST", "/v1/verify")).status == 200
 
 
-async def test_repeats_count_as_delivered_after_a_time_correction_a_removal_or_a_delete(server, central):
+async def test_repeats_count_as_skipped_after_a_time_correction_a_removal_or_a_delete(server, central):
     await server.append("a", 1, 2, 3)
     await server.append("b", 4)
     await set_output(server, url_of(central))
@@ -109,7 +109,7 @@ async def test_repeats_count_as_delivered_after_a_time_correction_a_removal_or_a
     await central.call("DELETE", "/v1/streams/b")
     await server.append("a", 5)
     await set_output(server, url_of(central))
-    await until_status(server, lag=0, parked=0, transferred=5)
+    await until_status(server, lag=0, parked=0, transferred=1, skipped=4)
     assert await events_of(central, "data") == [(2,), (3,), (5,)]
 
 
@@ -134,7 +134,7 @@ async def test_the_target_refuses_single_events_and_stores_the_others(central):
         "refused"
     ]
     assert sorted(map(int, refused)) == list(range(1, 10))
-    assert "give the output a prefix" in refused["1"]
+    assert "give the output its own prefix" in refused["1"]
     assert await events_of(central, "stream_id", "event_id") == [("taken", "1"), ("s", "1"), ("taken", "2")]
 
 

@@ -28,7 +28,7 @@ SAME, OTHER = "shoal+http://new-key@127.0.0.1:1", "shoal+http://127.0.0.1:2"
         ("beginning", SAME, {}, ["waits"], "continues after position 2"),
         ("beginning", OTHER, {}, ["old", "sent", "waits"], "destination changed"),
         ("now", SAME, {}, ["old", "sent", "waits"], "sends all events again"),
-        ("now", SAME, {"start": "now", "stream_pattern": "a"}, ["sent", "waits"], "after position 1"),
+        ("now", SAME, {"start": "now", "stream_pattern": "a"}, ["waits"], "continues after position 2"),
     ],
 )
 async def test_a_change_skips_no_waiting_event_and_says_what_it_did(
@@ -130,8 +130,9 @@ async def test_the_time_limit_reaches_the_subscription_and_disturbs_no_progress(
     for limit_ms in (9_000, None, 7_000):
         assert await limit_after(retention_hold_max_ms=limit_ms) == limit_ms
         await until_status(server, lag=0, parked=1, state="running", transferred=0)
-    # Another pattern makes a new subscription.
-    assert await limit_after(retention_hold_max_ms=7_000, stream_pattern="b") == 7_000
+    # The first pattern keeps the subscription, and the second makes a new one.
+    for pattern in ("c", "b"):
+        assert await limit_after(retention_hold_max_ms=7_000, stream_pattern=pattern) == 7_000
     assert await limit_after(stream_pattern="b") is None
     assert target.received == [2]
     zero = {"url": OTHER, "retention_hold_max_ms": 0}

@@ -9,7 +9,7 @@ import pytest_asyncio
 
 from shoal.base.silence import moved
 from shoal.features.connectors import running_connector
-from shoal.features.connectors.outputs import engine
+from shoal.features.connectors.outputs import batches, engine
 from shoal.features.connectors.outputs.target import Outage, Suspect, WrongSetup
 from shoal.store.local import LocalStore
 from tests.support.fakes.output_target import FakeTarget, set_output, until_status
@@ -33,7 +33,8 @@ async def target(server, monkeypatch):
 
 
 async def test_a_backlog_is_sent_in_bounded_batches_without_a_new_event(server, target):
-    await server.append("a", *range(2_500))
+    for first in range(0, 2_500, 500):
+        await server.append("a", *range(first, first + 500))
     await set_output(server)
     await until_status(server, lag=0, transferred=2_500, state="running")
     assert target.received == list(range(2_500))
@@ -82,11 +83,13 @@ async def test_a_long_failure_parks_nothing_and_is_logged_once(server, target, f
 
 
 async def test_a_rule_that_refuses_everything_parks_nothing_and_keeps_the_order(server, target, monkeypatch):
-    monkeypatch.setattr(engine, "BATCH_EVENTS", 4)
+    for module in (engine, batches):
+        monkeypatch.setattr(module, "BATCH_EVENTS", 4)
     monkeypatch.setattr(engine, "IDLE_RETRIES", 10**6)
     monkeypatch.setattr("shoal.store.subscriptions.output_progress.CHECKPOINT_LAG_POSITIONS", 1)
     target.failure = Suspect("a rule")
-    await server.append("a", *range(12))
+    for first in range(0, 12, 2):
+        await server.append("a", first, first + 1)
     await set_output(server)
     await eventually(lambda: len(target.batches) > 40)
     assert target.batches.count(4) == 3, "each event is offered once, and then only the first"
@@ -119,7 +122,8 @@ async def test_a_slow_target_gets_one_connection_and_whole_batches(server, targe
     for limit, method in (("CONNECT_S", "connect"), ("SEND_S", "send")):
         monkeypatch.setattr(engine, limit, 0.5)
         monkeypatch.setattr(target, method, slowly(getattr(target, method)))
-    await server.append("a", *range(1_500))
+    for first in range(0, 1_500, 500):
+        await server.append("a", *range(first, first + 500))
     await set_output(server)
     await until_status(server, lag=0, transferred=1_500, last_error=None)
     assert target.batches == [1_000, 500]
@@ -205,7 +209,7 @@ async def test_unsent_and_parked_events_that_are_removed_are_counted(server, tar
     await until_status(server, lost=0, lag=0)
 
 
-async def test_new_credentials_keep_the_progress_and_a_new_pattern_starts_again(server, target):
+async def test_new_credentials_keep_the_progress_and_a_wider_pattern_sends_only_the_further_streams(server, target):
     await server.append("a", "before")
     await set_output(server, start="now", stream_pattern="a")
     await server.append("b", "b")
@@ -214,8 +218,8 @@ async def test_new_credentials_keep_the_progress_and_a_new_pattern_starts_again(
     await set_output(server, "shoal+http://new-key@127.0.0.1:1", start="now", stream_pattern="a")
     await until_status(server, state="running", lag=0, transferred=0)
     await set_output(server, "shoal+http://new-key@127.0.0.1:1", start="now")
-    await until_status(server, lag=0, transferred=2)
-    assert target.received == ["a", "b", "a"]
+    await until_status(server, lag=0, transferred=1)
+    assert target.received == ["a", "b"]
 
 
 @pytest.mark.slow

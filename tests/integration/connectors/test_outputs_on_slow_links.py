@@ -118,7 +118,7 @@ async def test_an_event_that_takes_longer_than_the_limit_is_sent_once(url, monke
     async with narrowed(url) as (narrows, way), connected(way) as target:
         monkeypatch.setattr(link, "SILENCE_S", 1.5)
         narrows.pause_s, narrows.carried = 0.06, 0
-        assert await deliver(target, [PHOTO], 1.5) == ({}, None)
+        assert await deliver(target.send, [PHOTO], 1.5) == ({}, None)
     assert 200_000 < narrows.carried < 420_000
 
 
@@ -128,7 +128,7 @@ async def test_a_target_that_stops_reading_times_out_and_its_connection_is_reset
         async with connected(way) as target:
             narrows.stall_at = narrows.carried + 20_000
             with pytest.raises(TimeoutError):
-                await deliver(target, [PHOTO], 1)
+                await deliver(target.send, [PHOTO], 1)
         assert narrows.carried >= narrows.stall_at
         await eventually(lambda: narrows.client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
 
@@ -156,4 +156,4 @@ async def test_responses_to_pings_do_not_excuse_a_missing_acknowledgement():
     async with tcp_server(only_pongs) as port, connected(f"mqtt://127.0.0.1:{port}") as target:
         async with asyncio.timeout(TIMEOUT_S):
             with pytest.raises(TimeoutError):
-                await deliver(target, [Event("s", 0, 1, "id", "seen", 0, b"1")], 0.1)
+                await deliver(target.send, [Event("s", 0, 1, "id", "seen", 0, b"1")], 0.1)

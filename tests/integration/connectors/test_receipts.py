@@ -99,7 +99,7 @@ async def test_a_receipt_for_another_selection_skips_nothing(site, centre, first
     await site.measure(2, stream="door")
     backup = await centre.back_up()
     for _ in range(2):
-        await site.send_to((await centre.start(backup)).http)
+        await site.send_to((await centre.start(backup)).http, start="beginning")
         assert await readings(centre.http) == [1]
 
 
@@ -196,11 +196,11 @@ async def test_a_start_among_removed_events_warns_for_any_target_and_a_missing_p
     await site.http.append("meter", 1, 2)
     await keep(site.http, "meter", 1)
     assert await set_by_command(site, centre, "--from", "now", "--prefix", "a/") == ""
-    said = await set_by_command(site, centre, "--replace")
+    said = await set_by_command(site, centre, "--replace", "--from", "beginning")
     assert "warning: the target may lack events that were removed here, in 'meter'" in said
     assert "without a prefix" in said
     assert "prefix" not in str((await site.http.call("GET", "/v1/outputs/out")).json["status"])
-    assert "warning" not in await set_by_command(site, centre, "--stream", "door")
+    assert "warning" not in await set_by_command(site, centre, "--stream", "door", "--prefix", "b/", "--from", "beginning")
     await set_output(site.http, "mqtt://127.0.0.1:1")
     assert len((await until_status(site.http, lag=1))["warnings"]) == 1
 

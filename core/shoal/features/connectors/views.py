@@ -39,7 +39,7 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
     """Counts of the events or messages that a connector has not transferred.
 
     For an output, `lag` counts the events still to be sent, and `parked` counts the events that the remote system
-    refused. `lost` counts the events that were removed before the target had them, except by an erasure. `skipped`
+    refused. `lost` counts the events that were removed before the target had them. `skipped`
     counts those that another shoal or PostgreSQL already had, and is reset when the leader changes. `is_behind` says
     that another shoal has events from this output which this store lacks, as after a restore.
 

@@ -129,7 +129,7 @@ class Account:
 
     def stated(self, tally: Tally) -> Tally:
         """Return a tally as the target gets it."""
-        return replace(tally, parked=self._parked, lost=tally.lost + self._lost.removed + self._lost.given_up)
+        return replace(tally, parked=self._parked, lost=tally.lost + self._lost.missed)
 
     def through(self, rows: Sequence[Row], position: int, *, is_partial: bool) -> Tally:
         """Return the tally that is true once the target has a batch through the row at `position`."""

@@ -62,7 +62,7 @@ class Courier:
         return keeper.tally != before
 
     async def deliver(
-        self, rows: Sequence[Row], sent_ahead: set[int], *, is_partial: bool = False
+        self, rows: Sequence[Row], sent_ahead: set[int], *, is_partial: bool = False, bisects: bool = True
     ) -> Delivered:
         """Send the events that the target has not got yet. `is_partial` says that the rows end within an append."""
         account = self._place.account
@@ -86,7 +86,7 @@ class Courier:
                 self._note_split()
             return refusals
 
-        refused, doubt = await deliver(send, events, self._silence_s)
+        refused, doubt = await deliver(send, events, self._silence_s, bisects=bisects)
         if refused:
             torn = {each.epoch_us for each in events if each.position in refused}
             if any(each.epoch_us in torn and each.position not in refused for each in events):

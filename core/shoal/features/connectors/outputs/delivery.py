@@ -38,14 +38,16 @@ class Outcome(NamedTuple):
     doubt: str | None = None
 
 
-async def deliver(send: Send, events: Sequence[Event], silence_s: float) -> Outcome:
+async def deliver(send: Send, events: Sequence[Event], silence_s: float, *, bisects: bool = True) -> Outcome:
     """Send the events. If the target refuses the whole batch, bisect the batch to find the offending events.
 
+    Unless it `bisects`, all events then count as refused.
     Raises TimeoutError if nothing moves for `silence_s`, and BatchOutdated if an event has been removed meanwhile.
     """
     if not events:
         return Outcome({})
     begin_attempt()
+    doubt = None
     try:
         async with unless_silent(silence_s):
             return Outcome(await send(events))
@@ -53,15 +55,14 @@ async def deliver(send: Send, events: Sequence[Event], silence_s: float) -> Outc
     except Suspect as error:
         if error.refused:
             return Outcome(error.refused, str(error))
-        outcome = Outcome({events[0].position: str(error)}, str(error))
+        reason = doubt = str(error)
     except Refused as error:
-        outcome = Outcome({events[0].position: str(error)})
-    # `outcome` blames the first event, so it is used only if that is the whole batch.
-    if half := _middle(events):
+        reason = str(error)
+    if bisects and (half := _middle(events)):
         first = await deliver(send, events[:half], silence_s)
         second = await deliver(send, events[half:], silence_s)
         return Outcome({**first.refused, **second.refused}, first.doubt or second.doubt)
-    return outcome
+    return Outcome({each.position: reason for each in events}, doubt)
 
 
 def _middle(events: Sequence[Event]) -> int:

@@ -34,7 +34,7 @@ from shoal.errors import InvalidRequest
 from shoal.features.connectors.connector import ConnectorContext, ConnectorError
 from shoal.features.connectors.definitions import PORTS, OutputDefinition
 from shoal.features.connectors.outputs.batches import BATCH_EVENTS, BatchSize
-from shoal.features.connectors.outputs.courier import Courier, Delivered
+from shoal.features.connectors.outputs.courier import Courier
 from shoal.features.connectors.outputs.delivery import IS_OUTDATED, BatchOutdated
 from shoal.features.connectors.outputs.place import Place
 from shoal.features.connectors.outputs.target import (
@@ -230,9 +230,7 @@ class Output:
                 keeper.ledger = None if feed.is_replay(rows) else place.saved.ledger
                 await courier.state_tally(feed)
             try:
-                refused, doubt, accepted, skipped = await self._deliver(
-                    courier, rows, is_partial=feed.is_partial
-                )
+                refused, doubt, accepted, skipped = await courier.deliver(rows, self._sent_ahead, is_partial=feed.is_partial)
             except (Outage, WrongSetup, OSError, BatchOutdated) as error:
                 self._size.failed(rows, broke_off=isinstance(error, BrokeOff | OSError))
                 await feed.saved()
@@ -262,7 +260,8 @@ class Output:
             await feed.finish(rows, refused)
             early = self._sent_ahead and self._sent_ahead.intersection(row[POSITION] for row in rows)
             self._sent_ahead -= early
-            activity.succeeded(max(0, len(accepted) + len(early) - skipped))
+            self._skipped += skipped
+            activity.succeeded(len(accepted) + len(early) - skipped)
             self._log_refusals(refused)
         await feed.saved()
 
@@ -292,19 +291,15 @@ class Output:
         while idle_retries < IDLE_RETRIES:
             later = await feed.look_ahead(BATCH_EVENTS)
             for rows in (first, later):
-                self._sent_ahead = (await self._deliver(courier, rows)).accepted
+                # Each event of `first` was refused by itself already, so halving it would only repeat that.
+                delivered = await courier.deliver(rows, self._sent_ahead, bisects=rows is later)
+                self._sent_ahead = delivered.accepted
                 if self._sent_ahead:
                     return
             await asyncio.sleep(FIRST_RETRY_S)
             if not later:
                 idle_retries += 1
                 await _woken_within(feed, backoff(idle_retries, FIRST_RETRY_S, SETUP_RETRY_S))
-
-    async def _deliver(self, courier: Courier, rows: Sequence[Row], *, is_partial: bool = False) -> Delivered:
-        """Send the events, except those that `_look_ahead` has delivered."""
-        delivered = await courier.deliver(rows, self._sent_ahead, is_partial=is_partial)
-        self._skipped += delivered.skipped
-        return delivered
 
     def _log_refusals(self, refused: Mapping[int, str]) -> None:
         if refused and (now_ms := self._context.clock.monotonic_ms()) >= self._warn_after_ms:

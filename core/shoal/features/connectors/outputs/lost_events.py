@@ -13,7 +13,7 @@ from shoal.store.subscriptions.output_progress import OutputProgress
 
 
 class LostEvents:
-    """The losses of one output. An erasure is no loss.
+    """The losses of one output.
 
     `created` is the store's position when the output was created. Earlier records are of a former output of its name.
     """
@@ -26,8 +26,8 @@ class LostEvents:
         self._reading = asyncio.Lock()
         self.removed = 0
         """How many unsent or parked events were removed."""
-        self.given_up = 0
-        """How many parked events an operator has skipped."""
+        self.missed = 0
+        """How many the target is told of. An erasure is no loss there, but a parked event that was given up is one."""
 
     async def recount(self) -> None:
         """Add the records since the last call. Raises Unavailable."""
@@ -36,10 +36,10 @@ class LostEvents:
                 for record in (each for each in records if each.position > self._created):
                     if record.event_type == LOST:
                         loss = Loss.decode(record.data_raw)
-                        self.removed += loss.events * (
-                            loss.subscription == self._subscription and not loss.erased
-                        )
+                        if loss.subscription == self._subscription:
+                            self.removed += loss.events
+                            self.missed += 0 if loss.erased else loss.events
                     elif record.event_type == SKIPPED:
                         skipped = msgspec.json.decode(record.data_raw, type=Skipped)
-                        self.given_up += skipped.events * (skipped.subscription == self._subscription)
+                        self.missed += skipped.events * (skipped.subscription == self._subscription)
                 self._next_version = records[-1].version + 1
