@@ -8,6 +8,9 @@ const SHOWN_CHARACTERS = 20_000;
 
 export const address = (view, parameters) => `#/${view}${queryString(parameters)}`;
 export const link = (view, parameters, ...content) => h("a", { href: address(view, parameters) }, content);
+/** A link to a view of `store`, which need not be the selected one. */
+export const storeLink = (store, view, parameters, ...content) =>
+	h("a", { href: (store === session.store ? "" : queryString({ store })) + address(view, parameters) }, content);
 export const button = (label, onclick) => h("button", { type: "button", onclick }, label);
 
 /** Untrusted text, cut only if no name is as long. Its writing direction does not affect the text around it. */

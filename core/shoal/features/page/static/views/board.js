@@ -19,6 +19,7 @@ import {
 	noticeOf,
 	problem,
 	stack,
+	storeLink,
 	text,
 	time,
 	warning,
@@ -53,7 +54,7 @@ export function boardView(_parameters, signal) {
 			stack(
 				health.findings
 					.filter(({ kind, data }) => kind !== "alarm-firing" || data.store !== session.store)
-					.map((each) => noticeOf(each.level)(finding(each))),
+					.map((each) => noticeOf(each.level)(siteLink(each), finding(each))),
 				firmware,
 			),
 			cards(
@@ -73,6 +74,9 @@ export function boardView(_parameters, signal) {
 			: notice("The log and firmware updates are shown to admins only."),
 	];
 }
+
+const siteLink = ({ kind, data }) =>
+	kind.startsWith("site-") && [storeLink(data.store, "connectors", {}, "Connectors"), ": "];
 
 const usage = ({ used_ratio, total_bytes, level }) =>
 	badge(level === "ok", `${(used_ratio * 100).toFixed(1)} % of ${bytes(total_bytes)}`);

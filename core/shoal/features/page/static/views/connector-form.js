@@ -1,7 +1,7 @@
 // The dialogs that add and edit an input or an output.
 
 import { h } from "../dom.js";
-import { checkbox, FieldError, field, folded, labelled, openDialog, select } from "../forms.js";
+import { checkbox, FieldError, field, folded, labelled, openDialog, select, trimmed } from "../forms.js";
 import { hint } from "../widgets.js";
 import {
 	add,
@@ -130,10 +130,37 @@ const OUTPUT = {
 		},
 	],
 	more: [
+		filtersOption("Excluded streams", "exclude", "One stream or pattern on each line."),
 		textOption("Prefix", "prefix", "It is put before each stream id, to keep several sites apart."),
+		{
+			name: "merge",
+			control: (value) => [
+				checkbox("Merge with another store", "merge", value),
+				hint("Only for another shoal. Use the prefix although another store has sent under it, such as a dead card."),
+			],
+			read: Boolean,
+		},
 		textOption("Table", "table", "Only for PostgreSQL.", "shoal_events"),
 	],
 };
+
+const CHOOSE_START =
+	"Choose where the new prefix starts. “Now” sends only the events that were not sent yet. “The beginning” sends all again, so the target has twice what it got under the former prefix.";
+
+/** Empty the choice of the start when the prefix changes, because the saved one may send every event a second time. */
+function askForStart({ prefix, start }) {
+	const [savedPrefix, unchosen] = [prefix.value, h("option", { value: "" }, "Choose for the new prefix")];
+	let former;
+	prefix.addEventListener("input", () => {
+		const isNew = trimmed(prefix) !== savedPrefix;
+		if (isNew === unchosen.isConnected) return;
+		if (isNew) {
+			former = start.value;
+			start.prepend(unchosen);
+		} else unchosen.remove();
+		start.value = isNew ? "" : former;
+	});
+}
 
 /** The fields for the address. A new output has a choice of destinations, each with an example. */
 function addressFields(kind, saved) {
@@ -211,10 +238,15 @@ export function openConnectorDialog(kind, saved, onSaved) {
 		const changed = [...common, ...more].filter(({ name }) => values[name] !== before[name]);
 		const changes = Object.fromEntries(changed.map(({ name, read }) => [name, read(values[name], saved?.[name])]));
 		if (url) changes.url = url;
+		if (saved && "prefix" in changes) {
+			if (!values.start) throw new FieldError("start", CHOOSE_START);
+			changes.start = values.start; // also if it equals the shown one, which someone may have changed meanwhile
+		}
 		if (kind === "input" && !values.discover && !values.topics.trim())
 			throw new FieldError("topics", "Enter a topic, or let the input discover sensors.");
 		onSaved(await (saved ? change(kind, saved.name, () => changes) : add(kind, values.name.trim(), changes)));
 	}
 	const dialog = openDialog(saved ? `Edit the ${kind} ${saved.name}` : `Add an ${kind}`, content, "Save", save);
 	const shown = Object.fromEntries(new FormData(dialog.querySelector("form")));
+	if (saved && kind === "output") askForStart(dialog.querySelector("form").elements);
 }

@@ -3,8 +3,13 @@
 import { h } from "../dom.js";
 import { count } from "../format.js";
 import { FieldError, field, openDialog } from "../forms.js";
-import { button, notice, row, text, time, warning, whole } from "../widgets.js";
+import { button, finding, notice, row, text, time, warning, whole } from "../widgets.js";
 import { change } from "./connector-changes.js";
+
+const BEHIND = {
+	what: "The target has events of this site that this store lacks, as after a restore",
+	remedy: "Decisions here ignore those events, so get them back (`shoal manual operate/sites`).",
+};
 
 export const discovered = ({ devices, topics }) => `${count(devices, "device")} with ${count(topics, "topic")}`;
 
@@ -21,6 +26,7 @@ export function connectorProblems(kind, { name, exclude, status }, onSaved) {
 	}
 	return [
 		error && (status.state === "failing" ? warning(error) : notice("Last error: ", error)),
+		status.is_behind && warning(finding(BEHIND)),
 		status.refusals.map(refusal),
 		(status.warnings ?? []).map((each) => warning(whole(each))),
 	];

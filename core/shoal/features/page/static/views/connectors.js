@@ -1,4 +1,4 @@
-// Shows, adds, edits, tests and removes inputs and outputs.
+// Shows, adds, edits, tests and removes inputs and outputs, and lists the sites that send to this store.
 
 import { get, hasGlobalRole, inStore, request } from "../api.js";
 import { h, patch } from "../dom.js";
@@ -24,16 +24,21 @@ import {
 import { ownTopics, SLOW } from "./connector-changes.js";
 import { openConnectorDialog } from "./connector-form.js";
 import { connectorProblems, discovered } from "./connector-problems.js";
+import { dismiss, siteList } from "./sites.js";
+
+export const hasStyleSheet = true;
 
 /** An output reads its events through a hidden subscription, whose name has this prefix. */
 const OUTPUT_PREFIX = "$output:";
 
 export function connectorsView(_parameters, signal) {
 	if (!hasGlobalRole("read"))
-		return [heading("Connectors"), notice("To see inputs and outputs, sign in with a token for all streams.")];
+		return [heading("Connectors"), notice("To see inputs, outputs and sites, sign in with a token for all streams.")];
 	const isAdmin = hasGlobalRole("admin");
 	const results = testResults(() => list.refresh());
-	const list = polled(signal, 2000, async () => {
+	const sites = siteList(isAdmin, () => list.refresh());
+	const list = polled(signal, 2000, () => Promise.all([connectors(), sites()]));
+	async function connectors() {
 		const [{ inputs }, { outputs }] = await Promise.all([get(inStore("inputs")), get(inStore("outputs"))]);
 		const show = (kind) => (each) => connectorCard(kind, each, isAdmin ? results : null);
 		if (inputs.length || outputs.length) return cards(inputs.map(show("input")), outputs.map(show("output")));
@@ -44,7 +49,7 @@ export function connectorsView(_parameters, signal) {
 				!isAdmin && " An admin can add them.",
 			),
 		);
-	});
+	}
 	const adding = (kind) => button(`Add an ${kind}`, () => openConnectorDialog(kind, null, results.onSaved(kind)));
 	return [heading("Connectors", isAdmin && row(adding("input"), adding("output"))), results.element, list];
 }
@@ -84,22 +89,30 @@ function testResults(refresh) {
 
 /** `results` is null for a user who may only look. */
 function connectorCard(kind, connector, results) {
-	const { name, url, exclude, discover, stream_pattern, retention_hold_max_ms, status } = connector;
+	const { name, url, exclude = [], discover, stream_pattern, prefix, merge, retention_hold_max_ms, status } = connector;
 	const topics = ownTopics(connector.topics ?? []);
+	const excluded = exclude.length > 0 && text(exclude.join(" "), 300);
+	// Only these targets say which events they already had.
+	const skips = /^(shoal|postgres)/.test(url);
 	const ofKind =
 		kind === "input"
 			? {
 					From: text(url, 200),
 					Discovery: discover && (status.discovery?.settled ? discovered(status.discovery) : "on"),
 					Topics: topics.length > 0 && text(topics.join(" "), 300),
-					Excluded: exclude.length > 0 && text(exclude.join(" "), 300),
+					Excluded: excluded,
 					Skipped: number(status.skipped),
 				}
 			: {
 					To: text(url, 200),
 					Streams: text(stream_pattern ?? "all"),
+					Excluded: excluded,
+					Prefix: prefix ? text(prefix) : null,
+					Merges: merge && "with another store's streams",
 					"Holds events": retention_hold_max_ms && `for at most ${duration(retention_hold_max_ms / 1000)}`,
 					Lag: status.lag === null ? "unknown" : number(status.lag),
+					Stored: skips && `${number(status.transferred)} since it last started`,
+					Skipped: skips && `${number(status.skipped)} that the target already had`,
 					Parked: number(status.parked),
 				};
 	return card(
@@ -127,6 +140,10 @@ function actions(kind, connector, results) {
 		confirmButton("Remove", [text(name), " is deleted with its progress. Transferred events remain."], () =>
 			request("DELETE", inStore(`${kind}s`, name), SLOW).then(results.clear),
 		),
+		status.is_behind &&
+			confirmButton("Dismiss", "The warning ends. This does not bring back the events that this store lacks.", () =>
+				dismiss(name).then(results.clear),
+			),
 		status.parked > 0 && [
 			confirmButton("Send parked events again", "Those that are refused again are parked again.", parked("replay")),
 			confirmButton("Give up parked events", "They are never sent, but stay in the store.", parked("skip")),
