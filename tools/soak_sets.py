@@ -36,7 +36,11 @@ SETS: Final = (
         "alarms", 1, "40 homes and plants with alarms", ("tests/integration/alarms/test_true_states.py",), {}
     ),
     LongSet(
-        "sites", 1, "40 fleets of three sites and a centre", ("tests/integration/sites/test_seeded_fleet.py",), {}
+        "sites",
+        1,
+        "40 fleets of three sites and a centre",
+        ("tests/integration/sites/test_seeded_fleet.py",),
+        {},
     ),
     LongSet(
         "nodes",

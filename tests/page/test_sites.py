@@ -217,9 +217,6 @@ def test_outputs_are_shown_and_edited_under_a_leader_with_the_previous_release(
 
 def test_the_findings_of_a_site_lead_to_the_connectors_of_its_store(own_node, page) -> None:
     own_node.call("PUT", "/v1/stores/shops")
-    own_node.call(
-        "GET", "/v1/stores/shops/outputs"
-    )  # A new store has findings once its connectors are loaded.
     report(page, own_node, "k1/", lost=2, store="shops")
     problem = {"condition": {"kind": "problem", "warnings": True}, "for_ms": 0, "notify": []}
     own_node.call("PUT", "/v1/alarms/trouble", problem)

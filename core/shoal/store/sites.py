@@ -93,7 +93,9 @@ class Sites:
                 raise Unavailable("a copy of the sender has sent meanwhile: connect again")
             is_first = record.tally is None
             former = _latest_of_origin(await self._replaced(registry, report), report) if is_first else None
-            updated = with_tally(record, report, report.tally, former)
+            updated = replace(
+                with_tally(record, report, report.tally, former), noted_in=self._context.history()
+            )
         if has_events and (report is not None or abs(now_us - (record.sent_us or 0)) >= UNKNOWN_EVERY_US):
             updated = replace(updated, sent_us=now_us)
         # This save is not urgent, so that a full disk refuses it together with the events.
@@ -110,15 +112,15 @@ class Sites:
 
     async def findings(self) -> list[Finding]:
         """Say what may be wrong with the copy of each site."""
-        return findings_of(self._context.name, await self.listed())
+        return findings_of(self._context.name, self._context.history(), await self.listed())
 
     async def dismiss(self, name: str) -> bool:
         """End the findings of a site, and return whether the site is known."""
 
         async def clear(key: str, sender: Sender) -> None:
             document = await self._document(sender)
-            if (record := await self._record(key, sender)).faults != Faults():
-                await self._save(document, replace(record, faults=Faults()))
+            if (record := await self._record(key, sender)).tally is not None:
+                await self._save(document, replace(record, faults=Faults(), noted_in=self._context.history()))
 
         senders = await self._named(name)
         for key, sender in senders.items():

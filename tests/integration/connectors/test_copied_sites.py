@@ -93,7 +93,9 @@ async def test_a_copy_that_is_set_again_does_not_go_by_the_originals_receipt(bar
     await barn.copy_to(shed)
     await centre.aclose()
     await shed.restart()
-    fields = {"token": first, "prefix": "b/", "start": "beginning"} if change == "prefix" else {"token": second}
+    fields = (
+        {"token": first, "prefix": "b/", "start": "beginning"} if change == "prefix" else {"token": second}
+    )
     await asyncio.gather(shed.send_to(centre.http, **fields), centre.restart(address))
     await barn.measure(*range(9))
     backup = await centre.back_up(headers=tokens.bearer(first))

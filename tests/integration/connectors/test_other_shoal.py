@@ -134,7 +134,7 @@ async def test_the_target_refuses_single_events_and_stores_the_others(central):
         "refused"
     ]
     assert sorted(map(int, refused)) == list(range(1, 10))
-    assert "give the output its own prefix" in refused["1"]
+    assert "another event with the id" in refused["1"]
     assert await events_of(central, "stream_id", "event_id") == [("taken", "1"), ("s", "1"), ("taken", "2")]
 
 

@@ -209,7 +209,9 @@ async def test_unsent_and_parked_events_that_are_removed_are_counted(server, tar
     await until_status(server, lost=0, lag=0)
 
 
-async def test_new_credentials_keep_the_progress_and_a_wider_pattern_sends_only_the_further_streams(server, target):
+async def test_new_credentials_keep_the_progress_and_a_wider_pattern_sends_only_the_further_streams(
+    server, target
+):
     await server.append("a", "before")
     await set_output(server, start="now", stream_pattern="a")
     await server.append("b", "b")

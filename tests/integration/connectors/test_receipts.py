@@ -200,7 +200,9 @@ async def test_a_start_among_removed_events_warns_for_any_target_and_a_missing_p
     assert "warning: the target may lack events that were removed here, in 'meter'" in said
     assert "without a prefix" in said
     assert "prefix" not in str((await site.http.call("GET", "/v1/outputs/out")).json["status"])
-    assert "warning" not in await set_by_command(site, centre, "--stream", "door", "--prefix", "b/", "--from", "beginning")
+    assert "warning" not in await set_by_command(
+        site, centre, "--stream", "door", "--prefix", "b/", "--from", "beginning"
+    )
     await set_output(site.http, "mqtt://127.0.0.1:1")
     assert len((await until_status(site.http, lag=1))["warnings"]) == 1
 

@@ -2,78 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from itertools import count
 from urllib.parse import quote
 
+from tests.support.fakes.breaking_link import Link
 from tests.support.fakes.output_target import set_output, until_status
 from tests.support.sites import Board
 from tests.support.waiting import eventually
 
 FIRST_SALE_US = 1_700_000_000_000_000
-
-
-class Link:
-    """A relay to whatever node is the centre now. It ends each connection after `limit` bytes towards the centre."""
-
-    def __init__(self, centre):
-        self.is_up = True
-        self.limit = None
-        self.loses_responses = False
-        """Whether the connection ends only once the centre has responded to the request that passed the limit."""
-        self.breaks = 0
-        self._centre = centre
-        self._relays = set()
-
-    async def __aenter__(self):
-        self._server = await asyncio.start_server(self._relay, "127.0.0.1", 0)
-        self.url = f"shoal+http://127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
-        return self
-
-    async def __aexit__(self, *exc):
-        self._server.close()
-        await self.cut()
-        await self._server.wait_closed()
-
-    async def cut(self):
-        self.is_up = False
-        for relay in (relays := [*self._relays]):
-            relay.cancel()
-        await asyncio.gather(*relays, return_exceptions=True)
-
-    def repair(self):
-        self.is_up, self.limit, self.loses_responses = True, None, False
-
-    async def _relay(self, near_reader, near_writer):
-        self._relays.add(asyncio.current_task())
-        writers, carriers, sent = [near_writer], [], 0
-
-        async def carry(reader, writer, *, is_request):
-            nonlocal sent
-            with suppress(OSError):
-                while data := await reader.read(1_024):
-                    sent += len(data) * is_request
-                    if self.limit is not None and sent > self.limit and is_request != self.loses_responses:
-                        self.breaks += 1
-                        return
-                    writer.write(data)
-
-        try:
-            if self.is_up:
-                far_reader, far_writer = await asyncio.open_connection(*self._centre.http.address)
-                writers.append(far_writer)
-                carriers.append(asyncio.create_task(carry(near_reader, far_writer, is_request=True)))
-                carriers.append(asyncio.create_task(carry(far_reader, near_writer, is_request=False)))
-                await asyncio.wait(carriers, return_when=asyncio.FIRST_COMPLETED)
-        except (OSError, asyncio.CancelledError):
-            pass  # The centre is down, or the link was cut.
-        finally:
-            for carrier in carriers:
-                carrier.cancel()
-            for writer in writers:
-                writer.transport.abort()
-            self._relays.discard(asyncio.current_task())
 
 
 class Site(Board):
@@ -92,9 +30,16 @@ class Site(Board):
         for _ in range(sales):
             till = await self.http.call("GET", "/v1/streams/till?direction=backward&limit=1")
             number = till.json["events"][0]["version"] + 1 if till.status == 200 else 0
-            sale = {"event_type": "sold", "data": 100, "event_id": "payment", "occurred_at": (at := next(self._times))}
+            sale = {
+                "event_type": "sold",
+                "data": 100,
+                "event_id": "payment",
+                "occurred_at": (at := next(self._times)),
+            }
             writes = {f"order-{number}": sale, "till": {"event_type": "paid", "data": -100}}
-            body = [{"stream_id": name, "expected_version": -2, "events": [each]} for name, each in writes.items()]
+            body = [
+                {"stream_id": name, "expected_version": -2, "events": [each]} for name, each in writes.items()
+            ]
             if (await self.http.call("POST", "/v1/append", {"writes": body})).status < 300:
                 self.sales.append(at)
 
@@ -124,7 +69,7 @@ class Fleet(AsyncExitStack):
         return self
 
     async def site(self, prefix, *, starts=True):
-        link = await self.enter_async_context(Link(self.centre))
+        link = await self.enter_async_context(Link(lambda: self.centre.http.address[1]))
         site = await self.enter_async_context(Site(self._directory / str(next(self._numbers)), link, prefix))
         return await site.start() if starts else site
 
@@ -144,7 +89,11 @@ class Fleet(AsyncExitStack):
 
     async def findings(self, node=None):
         found = (await (node or self.centre).http.call("GET", "/v1/health")).json["findings"]
-        return {(each["kind"], each["data"].get("site")): each for each in found if each["kind"].startswith("site-")}
+        return {
+            (each["kind"], each["data"].get("site")): each
+            for each in found
+            if each["kind"].startswith("site-")
+        }
 
     async def finding(self, kind, site="k1/"):
         return (await eventually(self.findings, lambda found: (kind, site) in found))[kind, site]

@@ -14,7 +14,11 @@ STREAMS = ("board-1", "order-1", "order-2", "till")
     [
         [{}, {"stream_pattern": "order-*"}, {"stream_pattern": "order-1"}, {}],
         [{}, {"exclude": ["board-*"]}, {"exclude": ["board-*", "till"]}, {"exclude": ["order-?"]}],
-        [{"stream_pattern": "order-*"}, {"stream_pattern": "order-*", "exclude": ["*2"]}, {"stream_pattern": "t*"}],
+        [
+            {"stream_pattern": "order-*"},
+            {"stream_pattern": "order-*", "exclude": ["*2"]},
+            {"stream_pattern": "t*"},
+        ],
         [{"exclude": ["board-*"]}, {"stream_pattern": "order-*"}, {"stream_pattern": "*"}],
     ],
 )
@@ -94,8 +98,13 @@ async def test_a_new_prefix_needs_a_start_once_the_output_has_sent(fleet, start,
 
 @pytest.mark.parametrize(
     ("fields", "pointer"),
-    [({"stream_pattern": "a/b*", "exclude": ["a/*"]}, "/exclude"), ({"url": "mqtt://127.0.0.1:1", "merge": True}, "/merge")],
+    [
+        ({"stream_pattern": "a/b*", "exclude": ["a/*"]}, "/exclude"),
+        ({"url": "mqtt://127.0.0.1:1", "merge": True}, "/merge"),
+    ],
 )
 async def test_options_that_cannot_work_are_refused(fleet, fields, pointer):
-    reply = await fleet.centre.http.call("PUT", "/v1/outputs/out", {"url": "shoal+http://127.0.0.1:1"} | fields)
+    reply = await fleet.centre.http.call(
+        "PUT", "/v1/outputs/out", {"url": "shoal+http://127.0.0.1:1"} | fields
+    )
     assert (reply.status, reply.json["pointer"]) == (400, pointer)

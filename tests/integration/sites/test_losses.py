@@ -47,7 +47,7 @@ async def test_parked_events_are_reported_and_become_lost_if_they_are_given_up(f
     await site.http.append("deep", 1, *[[[[[[[2]]]]]]] * 2)
     assert (await fleet.finding("site-parked"))["data"]["count"] == 2
     assert "append in parts" in str((await site.sent(parked=2))["warnings"])
-    await command("output", "skip", "out", "--all", "--url", site.http.url)
+    await command("output", "skip", "out", "--url", site.http.url)
     await eventually(fleet.findings, lambda found: [*found] == [(LOST, "k1/")])
     assert (await fleet.finding(LOST))["data"]["count"] == 2
 
@@ -63,7 +63,7 @@ async def test_a_replay_ends_the_finding_of_parked_events(fleet):
 
 
 async def test_an_idle_site_tells_of_parked_events_that_were_removed(fleet, monkeypatch):
-    monkeypatch.setattr(engine, "CONFIRM_S", 0.02)
+    monkeypatch.setattr(engine, "RECOUNT_S", 0.2)
     await fleet.centre.start(None, {"limits.depth": 4})
     site = await fleet.sending_site()
     await site.http.append("deep", [[[[[[2]]]]]])
@@ -117,6 +117,18 @@ async def test_an_unsent_event_that_is_erased_is_no_loss_at_the_centre(fleet):
     await site.delete("order-1", "hard=true")
     await site.reconnect()
     assert (await fleet.findings(), [each["lost"] for each in await fleet.sites()]) == ({}, [0])
+
+
+async def test_a_restored_centre_says_that_it_has_not_heard_of_a_site_until_that_reports(fleet):
+    site = await fleet.sending_site(sales=1)
+    await site.link.cut()
+    await fleet.centre.start(await fleet.centre.back_up())
+    for is_unheard in (True, False):
+        health = await fleet.centre.http.call("GET", "/v1/health")
+        assert (b"sites-unheard" in health.body, bool((await fleet.sites())[0]["problems"])) == (
+            is_unheard,
+        ) * 2
+        await site.reconnect()
 
 
 async def test_a_second_restore_counts_no_loss_twice(fleet):
@@ -173,8 +185,6 @@ async def test_an_output_that_begins_among_removed_events_says_so_to_the_centre(
 
 
 async def test_a_loss_reaches_the_problem_alarm(fleet):
-    alarm = {"condition": {"kind": "problem"}, "notify": []}
-    assert (await fleet.centre.http.call("PUT", "/v1/alarms/sick", alarm)).status < 300
     site = await fleet.site("k1/")
     await site.link.cut()
     await site.connect()
@@ -182,4 +192,7 @@ async def test_a_loss_reaches_the_problem_alarm(fleet):
     await site.delete("till", "force=true")
     await until_status(site.http, lost=1)
     site.link.repair()
+    await fleet.finding(LOST)
+    alarm = {"condition": {"kind": "problem", "warnings": True}, "for_ms": 0, "notify": []}
+    assert (await fleet.centre.http.call("PUT", "/v1/alarms/sick", alarm)).status < 300
     await eventually(lambda: fleet.centre.http.call("GET", "/v1/alarms/sick"), lambda it: b"k1/" in it.body)

@@ -53,7 +53,7 @@ async def test_new_sites_send_each_sale_once_through_an_outage_and_a_repeated_sc
     await first.append("board-k1", {"cpu": 3})
     await first.sell(3)
     await fleet.until_whole(first)
-    first.link.cut()
+    await first.link.cut()
     await first.sell(4)
     await second.sell(5)
     await fleet.until_whole(second)
@@ -80,7 +80,7 @@ async def test_a_site_gets_whole_prices_and_erasures_after_an_outage_and_after_i
         await centre.follow("site_applied")
         await site.shell("shoal backup site.shoal")
 
-        site.link.cut()
+        await site.link.cut()
         await site.append("customer-7", {"name": "Ada Lovelace"})
         await centre.follow("site_prices", {"week-2": "week-3", SHOWN_PRICES: json.dumps(many)})
         await centre.follow("site_erase")
@@ -90,8 +90,8 @@ async def test_a_site_gets_whole_prices_and_erasures_after_an_outage_and_after_i
         await until_applied(centre, site, "customer-7")
         assert await site.data_of("customer-*") == await centre.data_of("*/customer-*") == [{"name": "Bob"}]
         await site.until_sent()
-        # The centre has refused the unsent event of the erased stream, and that finding takes minutes to end.
-        assert await centre.findings() in ([], ["site-parked"])
+        # The centre may have refused the unsent event of the erased stream, until the site has erased it too.
+        await until_findings(centre)
 
         # The card and its tokens stay, so the running program must notice the restore by itself.
         await site.node.stop()
@@ -109,7 +109,7 @@ async def test_the_centre_notices_a_sick_and_a_silent_site_until_that_is_given_u
     centre, site = fleet.centre, await fleet.add_site("k1")
     await site.sell(2)
     await centre.follow("site_alarms", {"30m": "2s"})
-    site.link.cut()
+    await site.link.cut()
     await site.sell(1)
     await eventually(site.output, lambda status: status["state"] == "failing")
     await site.follow("site_health")
@@ -194,7 +194,7 @@ async def test_sales_that_came_on_a_stick_count_once_when_the_link_is_back(fleet
     centre, site = fleet.centre, await fleet.add_site("k1")
     await site.sell(2)
     await fleet.until_whole(site)
-    site.link.cut()
+    await site.link.cut()
     await site.sell(5)
     await site.follow("site_stick")
     await site.hand("month.jsonl.zst", centre)

@@ -91,14 +91,20 @@ async def wrong_with(fleet, site):
     sold = [datetime.fromisoformat(each["clock_time"]) for each in events if each["event_type"] == "sold"]
     times = sorted(round(each.timestamp()) * 1_000_000 for each in sold)
     balance = sum(each["data"] for each in events)
-    return None if (times, balance) == (site.sales, 0) else f"{len(times)} of {len(site.sales)} sales, {balance=}"
+    return (
+        None
+        if (times, balance) == (site.sales, 0)
+        else f"{len(times)} of {len(site.sales)} sales, {balance=}"
+    )
 
 
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + in_soak(40, otherwise=4)))
 async def test_a_sites_total_is_right_or_the_centre_names_the_site(fleet, tmp_path, monkeypatch, seed):
     random, full, free_bytes = Random(seed), set(), RealFiles.free_bytes
     monkeypatch.setattr(
-        RealFiles, "free_bytes", lambda files, path: 0 if full & {path, *path.parents} else free_bytes(files, path)
+        RealFiles,
+        "free_bytes",
+        lambda files, path: 0 if full & {path, *path.parents} else free_bytes(files, path),
     )
     monkeypatch.setattr(room, "PAUSE_S", 0.02)
     monkeypatch.setattr(free_space, "RETRY_S", 0.02)
@@ -128,8 +134,10 @@ async def test_a_sites_total_is_right_or_the_centre_names_the_site(fleet, tmp_pa
         await site.restart()
         await eventually(
             lambda site=site: site.http.call("GET", "/v1/outputs/out"),
-            lambda reply: (status := reply.json["status"])["state"] == "running" and status["lag"] == 0
-            or "--merge" in str(status["last_error"]),
+            lambda reply: (
+                ((status := reply.json["status"])["state"] == "running" and status["lag"] == 0)
+                or "--merge" in str(status["last_error"])
+            ),
         )
 
     async def unreported():

@@ -23,12 +23,16 @@ async def printed(node, *words):
 
 
 async def last_recorded(site):
-    return (await site.http.call("GET", "/v1/events?direction=backward&limit=1")).json["events"][0]["timestamp"]
+    return (await site.http.call("GET", "/v1/events?direction=backward&limit=1")).json["events"][0][
+        "timestamp"
+    ]
 
 
 @pytest.mark.parametrize("how", ["restored", "rolled back"])
 @pytest.mark.parametrize("sold_since", [0, 3])
-async def test_both_ends_report_a_site_that_has_gone_back_until_one_command_dismisses_it(fleet, how, sold_since):
+async def test_both_ends_report_a_site_that_has_gone_back_until_one_command_dismisses_it(
+    fleet, how, sold_since
+):
     site, spare = await fleet.sending_site(sales=1), await fleet.site("", starts=False)
     backup = await site.back_up()
     await site.aclose()
@@ -82,7 +86,15 @@ async def test_a_centre_that_has_forgotten_a_site_learns_of_its_former_store(fle
 async def test_another_store_is_refused_until_its_output_merges(fleet, prefix):
     first, second = await fleet.sending_site(prefix, sales=1), await fleet.site(prefix)
     await second.http.append("meter", 1)
-    said = await command("output", "set", "out", second.link.url, *["--prefix", prefix] * bool(prefix), "--url", second.http.url)
+    said = await command(
+        "output",
+        "set",
+        "out",
+        second.link.url,
+        *["--prefix", prefix] * bool(prefix),
+        "--url",
+        second.http.url,
+    )
     assert "--merge" in said
     assert ([kind for kind, _ in await fleet.findings()], await fleet.events("*meter")) == ([REFUSED], [])
     await command("output", "set", "out", "--merge", "--url", second.http.url)
@@ -114,7 +126,9 @@ async def test_a_forgotten_site_frees_its_prefix_and_an_output_that_has_sent_con
     await first.sell()
     await first.sent()
     assert len(await fleet.events()) == 4
-    assert {key: each["level"] for key, each in (await fleet.findings()).items()} == {("site-shared", "k1/"): "info"}
+    assert {key: each["level"] for key, each in (await fleet.findings()).items()} == {
+        ("site-shared", "k1/"): "info"
+    }
 
 
 async def test_two_outputs_of_one_store_share_a_prefix_and_report_one_restore(fleet):
@@ -156,6 +170,16 @@ async def test_a_new_cards_sale_is_not_taken_for_an_old_one_with_its_id(fleet, m
     await site.sent(parked=1, transferred=3, skipped=0)
 
 
+async def test_a_refill_that_keeps_the_prefix_is_parked_instead_of_doubling_the_sales(fleet, tmp_path):
+    site, file = await fleet.sending_site(sales=2), str(tmp_path / "k1.jsonl")
+    await command("export", file, "--pattern", "k1/*", "--url", fleet.centre.http.url)
+    await command("import", file, "--url", (await site.start()).http.url)
+    await site.http.append("k1%2Ftill", "its own")
+    await site.connect(merge=True)
+    assert "--remove-prefix" in (await site.sent(parked=4, transferred=1))["refusals"][0]["reason"]
+    assert [each["data"] for each in await fleet.events("k1/k1/*")] == ["its own"]
+
+
 async def test_a_token_takes_no_prefix_under_which_it_cannot_write(fleet):
     admin = tokens.bearer(await tokens.add(fleet.centre.data_dir, "admin"))
     limited = tokens.bearer(await tokens.add(fleet.centre.data_dir, "append", ["k2/*"]))
@@ -163,15 +187,21 @@ async def test_a_token_takes_no_prefix_under_which_it_cannot_write(fleet):
     for prefix in ("k1/", "k2/"):
         report = {SITE: encode_report(Report(prefix, "origin", "history", "", "out", "id"))}
         assert (await http.call("POST", "/v1/copies", {"events": []}, headers=limited | report)).status == 200
-    assert [each["name"] for each in (await http.call("GET", "/v1/sites", headers=admin)).json["sites"]] == ["k2/"]
+    assert [each["name"] for each in (await http.call("GET", "/v1/sites", headers=admin)).json["sites"]] == [
+        "k2/"
+    ]
 
 
 async def test_sites_that_connect_at_once_are_all_listed_up_to_the_limit(fleet, monkeypatch):
     monkeypatch.setattr(registry, "MAX_SENDERS", 30)
 
     async def post(number):
-        report = Report(f"k{number}/\x1b[2Jü", *[str(number)] * 2, "", "out", "id", tally=Tally("count", lost=number))
-        return await fleet.centre.http.call("POST", "/v1/copies", {"events": []}, headers={SITE: encode_report(report)})
+        report = Report(
+            f"k{number}/\x1b[2Jü", *[str(number)] * 2, "", "out", "id", tally=Tally("count", lost=number)
+        )
+        return await fleet.centre.http.call(
+            "POST", "/v1/copies", {"events": []}, headers={SITE: encode_report(report)}
+        )
 
     assert {each.status for each in await asyncio.gather(*map(post, range(30)))} == {200}
     assert sorted(each["lost"] for each in await fleet.sites()) == [*range(30)]

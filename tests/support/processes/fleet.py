@@ -20,57 +20,12 @@ from shoal import ANY_VERSION, EventFilter, NewEvent
 from shoal.security.tokens import TokenFile
 from shoal_host.local import service
 from tests.e2e.test_manual import PATIENCE_S, TITLED, activated
+from tests.support.fakes.breaking_link import Link
 from tests.support.processes.shoald import Shoald, free_port
 from tests.support.shown_output import assert_printed
 from tests.support.waiting import equal_to, eventually
 
 RESTART_S = 0.5
-
-
-class Link:
-    """A relay to the centre's port. While it is down, it breaks every connection."""
-
-    def __init__(self, port):
-        self._port = port
-        self._open = set()
-        self.is_up = True
-
-    async def __aenter__(self):
-        self._server = await asyncio.start_server(self._relay, "127.0.0.1", 0)
-        self.address = f"127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
-        return self
-
-    async def __aexit__(self, *exc):
-        self._server.close()
-        self.cut()
-        await self._server.wait_closed()
-
-    def cut(self):
-        self.is_up = False
-        for writer in self._open:
-            writer.close()
-
-    async def _relay(self, reader, writer):
-        writers = {writer}
-        try:
-            with suppress(OSError):
-                far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self._port)
-                writers.add(far_writer)
-                self._open |= writers
-                if self.is_up:
-                    await asyncio.gather(_carry(reader, far_writer), _carry(far_reader, writer))
-        finally:
-            self._open -= writers
-            for each in writers:
-                each.close()
-
-
-async def _carry(reader, writer):
-    with suppress(OSError):
-        while data := await reader.read(65_536):
-            writer.write(data)
-            await writer.drain()
-    writer.close()
 
 
 class Machine:
@@ -246,7 +201,7 @@ class Fleet(AsyncExitStack):
 
     async def add_site(self, name):
         """Follow "A new site"."""
-        link = await self.enter_async_context(Link(self.centre.port))
+        link = await self.enter_async_context(Link(lambda: self.centre.port))
         site = Site(self._directory / name, link, self._amounts)
         await asyncio.gather(self.start(site), self.centre.follow("site_tokens", {"k1": name}))
         await asyncio.to_thread(shutil.copy, self.centre.data / "https-ca.pem", site.home / "centre-ca.pem")

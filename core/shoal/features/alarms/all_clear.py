@@ -9,6 +9,7 @@ from shoal.model.machine.subscriptions import PROJECTION_PREFIX
 
 _SOLVED: Final = "the problem with {} is solved"
 """Neutral wording for things that may not work again, because the owner may have removed them instead."""
+_SITE_SOLVED: Final = _SOLVED.format("site {}")
 _BY_CAUSE: Final = {
     "alarm-blind": "the problem with alarm {} is solved",
     "alarm-sensor-battery": "the battery warning of {} has ended",
@@ -32,13 +33,20 @@ _BY_CAUSE: Final = {
     "member-down": _SOLVED,
     "no-margin": "the cluster can survive a failure again",
     "output-parked": "output {} has no parked events any more",
+    "site-behind": _SOLVED,
+    "site-lost-events": "the loss of site {} was dismissed",
+    "site-parked": "the parked events of site {} are no longer reported",
+    "site-refused": _SITE_SOLVED,
+    "site-replaced": _SITE_SOLVED,
+    "site-shared": _SITE_SOLVED,
+    "site-split-append": _SITE_SOLVED,
     "subscription-lost-events": "{} has lost no further events",
     "subscription-parked": "subscription {} has no parked events any more",
     "subscription-stalled": "subscription {} is no longer stuck",
     "tokens": "tokens are accepted again",
     "tokens-stuck": "changes of the tokens are applied again",
 }
-_OF_STORES: Final = ("alarm-", "connector-", "device-", "output-", "subscription-")
+_OF_STORES: Final = ("alarm-", "connector-", "device-", "output-", "site-", "subscription-")
 """A cause of these kinds names its subject as STORE/NAME, as in `output-parked main/cloud`."""
 
 
@@ -51,7 +59,7 @@ def all_clear(cause: str) -> str | None:
     if kind.startswith(_OF_STORES):
         store, _, name = name.partition("/")
         of_store = "" if store == "main" else f" of store {store}"
-    if kind == "connector-failing" and name.startswith(("input/", "output/")):
+    if kind in {"connector-failing", "site-behind"} and name.startswith(("input/", "output/")):
         name = name.replace("/", " ", 1)
     if kind == "subscription-stalled" and name.startswith(PROJECTION_PREFIX):
         return f"projection {short(name.removeprefix(PROJECTION_PREFIX))}{of_store} is no longer stuck"

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
 
 from aiohttp import web
 
 from shoal.base.findings import Finding
+from shoal.errors import ShoalError
 from shoal.features.connectors.influx.api import InfluxApi
 from shoal.features.connectors.influx.openapi import PATHS
 from shoal.features.connectors.metrics import METRICS
@@ -18,6 +22,8 @@ from shoal.http.protocol.context import Context
 from shoal.model.series.series import FieldPath
 from shoal.sensors.inputs import Inputs, Parting, Uptime
 from shoal.types import Event
+
+SITES_WAIT_S: Final = 2.0
 
 
 class Connectors(Feature):
@@ -31,6 +37,7 @@ class Connectors(Feature):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._influx = InfluxApi(context)
+        self._of_sites: dict[str, list[Finding]] = {}
 
     def other_paths(self) -> InfluxApi:
         return self._influx
@@ -66,7 +73,20 @@ class Connectors(Feature):
 
     async def findings(self, access: Access) -> list[Finding]:
         found = [each for connectors in self._visible(access) for each in await connectors.findings()]
+        if self.context.node.leads and not access.patterns:
+            found += await self._site_findings()
         return found + self._influx.findings(access)
+
+    async def _site_findings(self) -> list[Finding]:
+        stores = {**self.context.node.stores}
+        # The node reports why it cannot read. Meanwhile the last findings stand, so that no alarm sends an all-clear.
+        with suppress(ShoalError, TimeoutError):
+            async with asyncio.timeout(SITES_WAIT_S):
+                for name, store in stores.items():
+                    has_sites = await store.copies.has_sites()
+                    self._of_sites[name] = await store.copies.sites().findings() if has_sites else []
+        self._of_sites = {name: each for name, each in self._of_sites.items() if name in stores}
+        return [finding for each in self._of_sites.values() for finding in each]
 
     def _visible(self, access: Access) -> list[StoreConnectors]:
         """Return the connectors that this node runs, or an empty list if the token is limited to some streams."""

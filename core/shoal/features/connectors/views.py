@@ -117,7 +117,8 @@ class Site(msgspec.Struct, frozen=True):
     `name` is its prefix, or else its token's name. `state` is `refused` if the prefix belongs to another store, and
     `replaced` if a store of another name has taken over.
     `last_sent_at` is when events last arrived, and `last_event_at` is when the site recorded the last of them.
-    The counts are the site's own. They are null, like `prefix` and `output`, for a site with release 0.10.
+    The counts are the site's own. They are null until it has reported, and a site with release 0.10 never does.
+    Such a site also lacks `prefix` and `output`.
     `problems` has the site's findings, each with its remedy.
     """
 

@@ -14,12 +14,33 @@ from shoal.types import timestamp
 Listed = tuple[Sender, Record]
 
 
-def findings_of(store: str, listed: Iterable[Listed]) -> list[Finding]:
-    """Return at most one finding of each kind for each site."""
+def findings_of(store: str, history: str, listed: Sequence[Listed]) -> list[Finding]:
+    """Return at most one finding of each kind for each site. `history` is the store's present history id."""
     sites: defaultdict[str, list[Listed]] = defaultdict(list)
     for sender, record in listed:
         sites[sender.name].append((sender, record))
-    return [finding for name in sorted(sites) for finding in _of_site(store, name, sites[name])]
+    found = [finding for name in sorted(sites) for finding in _of_site(store, name, sites[name])]
+    if waiting := unheard(history, listed):
+        what = (
+            f"{counted(len(waiting), 'site')} {'has' if len(waiting) == 1 else 'have'} not reported since "
+            f"store {store} was restored, so the latest events may be missing"
+        )
+        remedy = (
+            f"An idle site reports within five minutes. {command(store, 'site', 'list')} shows which have not"
+        )
+        found.append(
+            Finding("sites-unheard", "info", what, remedy, data={"count": len(waiting)}).in_store(store)
+        )
+    return found
+
+
+def unheard(history: str, listed: Iterable[Listed]) -> set[str]:
+    """Return the names of the sites that have not reported since the store was restored."""
+    return {
+        sender.name
+        for sender, record in listed
+        if sender.state == "sending" and record.tally is not None and record.noted_in != history
+    }
 
 
 def _of_site(store: str, name: str, listed: Sequence[Listed]) -> Iterator[Finding]:
@@ -41,8 +62,8 @@ def _of_site(store: str, name: str, listed: Sequence[Listed]) -> Iterator[Findin
         remedy = f"Its totals here may be wrong. The site's archives or backups may have the events. Then run {dismiss}"
         yield finding("site-lost-events", "warning", what, remedy, count=total.lost)
     if parked := total.parked:
-        what = f"has parked {counted(parked, 'event')} that this store lacks, also if the rest of an append arrived"
-        remedy = f"At the site, `shoal output parked` says why. Send them again from there, or run {dismiss}"
+        what = f"has parked {counted(parked, 'event')} that this store lacks, so their appends may be incomplete here"
+        remedy = f"At the site, `shoal output parked` says why, and what to do. To accept their absence, run {dismiss}"
         yield finding("site-parked", "warning", what, remedy, count=parked)
     ends = [(record.tally or Tally("")).epoch_us for sender, record in listed if sender.state == "replaced"]
     ends += [each.missing_after_us for each in senders if each.missing_after_us is not None]
@@ -51,7 +72,7 @@ def _of_site(store: str, name: str, listed: Sequence[Listed]) -> Iterator[Findin
         what = (
             f"was restored or replaced, so its events{f' after {time}' if time else ''} may be missing here"
         )
-        remedy = f"The site may also lack events that this store has. Compare the two, and then run {dismiss}"
+        remedy = f"The site may also lack events that this store has: see `shoal manual operate/sites`. Run {dismiss}"
         yield finding("site-replaced", "warning", what, remedy, after=time)
     if any(each.state == "refused" for each in senders):
         what = "sends from a store that is refused, because the prefix belongs to another store"

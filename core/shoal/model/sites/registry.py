@@ -46,7 +46,9 @@ class Sender(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def name(self) -> str:
         """The name of the site, which several senders may have."""
-        return self.prefix or self.token or self.origin[:_NAME_DIGITS] or "unnamed"
+        names = (self.prefix, self.token, self.origin[:_NAME_DIGITS])
+        # A URL's path cannot hold the names . and ..
+        return next((each for each in names if each and each not in {".", ".."}), "unnamed")
 
 
 class Faults(msgspec.Struct, frozen=True, array_like=True):
@@ -59,9 +61,13 @@ class Faults(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Record(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The latest report of the sender with this `key`. `sent_us` is when events last arrived, by the centre's clock."""
+    """The latest report of the sender with this `key`. `sent_us` is when events last arrived, by the centre's clock.
+
+    `noted_in` is the centre's history id at that report. If it has changed, the site has yet to notice a restore.
+    """
 
     key: str
+    noted_in: str = ""
     sent_us: int | None = None
     output_id: str = ""
     run: str = ""
@@ -160,7 +166,7 @@ def with_tally(record: Record, report: Report, tally: Tally, former: Record | No
         faults.gaps + max(0, tally.gaps - before.gaps),
         faults.splits + is_split,
     )
-    return Record(record.key, record.sent_us, report.output_id, report.run, tally, faults)
+    return replace(record, output_id=report.output_id, run=report.run, tally=tally, faults=faults)
 
 
 def without_findings(registry: Registry, name: str) -> Registry:

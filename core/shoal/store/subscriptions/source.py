@@ -109,6 +109,13 @@ class EventCursor:
                 if not self._ahead:
                     await asyncio.sleep(0)
 
+    async def fill_beyond(self, count: int) -> None:
+        """Like `fill`, but read once more if the buffer does not show what follows `count` rows."""
+        had_rows = bool(self._ahead)
+        await self.fill(count)
+        if had_rows and len(self._ahead) <= count and self._reached < self._context.memory.base:
+            await self._read(count)
+
     def _read_tail(self, count: int) -> None:
         memory = self._context.memory
         selector = self._selector

@@ -49,15 +49,13 @@ class Courier:
         self.keeper = target if isinstance(target, KeepsReceipts) else None
         self._skipper = target if isinstance(target, SkipsRepeats) else None
 
-    async def state_tally(self, feed: OutputFeed, *, is_due: bool = False) -> bool:
-        """Give the connection the present tally, and return whether that has changed. Raises Unavailable.
-
-        A removal of parked events does not wake the feed, so they are counted again whenever a confirmation `is_due`.
-        """
+    async def state_tally(self, feed: OutputFeed, *, is_idle: bool = False) -> bool:
+        """Give the connection the present tally, and return whether that has changed. Raises Unavailable."""
         has_changed, feed.parked_changed = feed.parked_changed, False
         if (account := self._place.account) is None or (keeper := self.keeper) is None:
             return False
-        await account.recount(parked=has_changed or is_due)
+        # The feed does not hear of parked events that are removed.
+        await account.recount(parked=has_changed or bool(is_idle and keeper.tally and keeper.tally.parked))
         before, keeper.tally = keeper.tally, account.stated(account.book.tally)
         return keeper.tally != before
 

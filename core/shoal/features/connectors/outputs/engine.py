@@ -60,6 +60,7 @@ LINGER_S: Final = 0.05
 """The pause after the output has caught up, so that frequent small appends share one batch and one disk write."""
 CONFIRM_S: Final = 300.0
 """How often an idle output asks for its receipt, so that a restored target is refilled before retention interferes."""
+RECOUNT_S: Final = 3.0
 FIRST_RETRY_S: Final = 0.1
 OUTAGE_RETRY_S: Final = 10.0
 SETUP_RETRY_S: Final = 30.0
@@ -210,39 +211,49 @@ class Output:
         activity = self._context.activity
         place = self._place
         keeper = courier.keeper
-        is_confirmed = False
+        loop = asyncio.get_running_loop()
+        confirm_at_s = 0.0
         while self._history == self._store.history:
             rows = await feed.next(self._size.events, self._size.split_us)
             if not rows:
                 await feed.saved()
-                has_news = await courier.state_tally(feed, is_due=not is_confirmed)
-                if keeper and (has_news or not is_confirmed):
+                has_news = await courier.state_tally(feed, is_idle=True)
+                if keeper and (has_news or loop.time() >= confirm_at_s):
                     await self._confirm(keeper)
+                    confirm_at_s = loop.time() + CONFIRM_S
                 if activity.state != "running":
                     activity.succeeded()
                 self._failures = 0
                 await asyncio.sleep(LINGER_S)
-                # After `CONFIRM_S` without an event, the next pass confirms the receipt again.
-                is_confirmed = await _woken_within(feed, CONFIRM_S if keeper else None)
+                wait_s = None
+                if keeper:
+                    # Neither a removal of parked events nor the record of that wakes the feed.
+                    is_watching = has_news or (keeper.tally is not None and keeper.tally.parked)
+                    wait_s = min(confirm_at_s - loop.time(), RECOUNT_S if is_watching else CONFIRM_S)
+                await _woken_within(feed, wait_s)
                 continue
             if keeper:
                 # A replay does not advance the output, so it gets no receipt.
                 keeper.ledger = None if feed.is_replay(rows) else place.saved.ledger
                 await courier.state_tally(feed)
             try:
-                refused, doubt, accepted, skipped = await courier.deliver(rows, self._sent_ahead, is_partial=feed.is_partial)
+                refused, doubt, accepted, skipped = await courier.deliver(
+                    rows, self._sent_ahead, is_partial=feed.is_partial
+                )
             except (Outage, WrongSetup, OSError, BatchOutdated) as error:
                 self._size.failed(rows, broke_off=isinstance(error, BrokeOff | OSError))
                 await feed.saved()
                 raise
             self._size.succeeded()
+            if confirm_at_s:  # A batch shows as well as a confirmation that the target is the same.
+                confirm_at_s = loop.time() + CONFIRM_S
             self._failures = 0
             await place.note(keeper.last_receipt if keeper else {})
             if feed.is_replay(rows) and accepted:
                 # Earlier receipts reach beyond these events, which the target did not have then. If it is restored to
                 # such a receipt, they must be sent again. So those receipts get a limit just before the first of them.
                 await place.next_round(min(accepted))
-                is_confirmed = False
+                confirm_at_s = 0.0
             # Refused events are parked despite a doubt only if the target has shown that it works, by accepting part of
             # this batch or a later event. Replayed events need no such proof, because they are parked already.
             target_works = bool(accepted) or rows[0][POSITION] < max(self._sent_ahead, default=0)
@@ -313,12 +324,10 @@ class Output:
             )
 
 
-async def _woken_within(feed: OutputFeed, timeout_s: float | None) -> bool:
+async def _woken_within(feed: OutputFeed, timeout_s: float | None) -> None:
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await feed.wait()
-            return True
-    return False
 
 
 def create_target(url: str, origin: Origin, warn: Callable[[str], None] = _log.warning) -> Target:

@@ -48,6 +48,8 @@ from shoal.types import JSON, Event
 
 RESPONSE_BYTES: Final = 4 * 1024 * 1024
 DENIED_STREAMS: Final = 1_000
+PLAIN_BYTES: Final = 256
+"""Compression would save nothing on a body of this size."""
 INLINE_EVENTS: Final = 16
 INLINE_EVENT_BYTES: Final = 1_024
 
@@ -79,7 +81,7 @@ class OtherShoal:
         host = f"[{server.host}]" if ":" in server.host else server.host
         self._node_url = f"http{'s' * server.tls}://{host}:{server.port}"
         self._url = f"{self._node_url}/v1/stores/{quote(store)}/copies"
-        self._headers = {"Content-Type": JSON, "Content-Encoding": "gzip"}
+        self._headers = {"Content-Type": JSON}
         self._access = {"Accept-Encoding": "identity"}
         if token:
             self._access["Authorization"] = f"Bearer {token}"
@@ -179,7 +181,8 @@ class OtherShoal:
         is_small = len(events) <= INLINE_EVENTS and all(
             len(each.data_raw) + len(each.metadata_raw or b"") <= INLINE_EVENT_BYTES for each in events
         )
-        body = _body_of(events) if is_small else await asyncio.to_thread(_body_of, events)
+        body, encoding = _body_of(events) if is_small else await asyncio.to_thread(_body_of, events)
+        headers = headers | encoding
         if self._report is not None:
             headers = headers | {SITE: encode_report(replace(self._report, tally=self.tally))}
         response, raw = await self._request("POST", self._url, self._headers | headers, body)
@@ -226,8 +229,11 @@ class OtherShoal:
             await self._session.close()
 
 
-def _body_of(events: Sequence[Event]) -> bytes:
-    return gzip.compress(encode_copies(events), compresslevel=3)
+def _body_of(events: Sequence[Event]) -> tuple[bytes, dict[str, str]]:
+    """Return the body of a request, and the header that says how it is compressed."""
+    if len(body := encode_copies(events)) <= PLAIN_BYTES:
+        return body, {}
+    return gzip.compress(body, compresslevel=3), {"Content-Encoding": "gzip"}
 
 
 def _failure(status: int, body: bytes, *, from_shoal: bool) -> Exception:
