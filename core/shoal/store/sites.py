@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
@@ -25,11 +25,12 @@ from shoal.model.sites.registry import (
     without_findings,
 )
 from shoal.model.sites.reports import REGISTRY, Report, Standing
-from shoal.store.documents import RevisedDocuments, Revision
+from shoal.store.documents import Draft, RevisedDocuments, Revision
 from shoal.store.pipeline.context import StoreContext
 
 UNKNOWN_EVERY_US: Final = 60_000_000
 """How often the time is saved for an output that sends no reports."""
+_decode_record: Final = msgspec.json.Decoder(Record | None).decode
 
 
 class Sites:
@@ -74,19 +75,14 @@ class Sites:
             own.tally, own.output_id, own.run, former.tally if former else None, min(ends, default=None)
         )
 
-    async def noting(
-        self, report: Report | None, token: str, *, has_events: bool
-    ) -> Callable[[], Awaitable[None]] | None:
-        """Return a function that saves the sender's record after a request, or None if the record stays as it is.
-
-        That function raises TooBusy if the record has changed meanwhile.
-        """
+    async def next_record(self, report: Report | None, token: str, *, has_events: bool) -> Draft | None:
+        """Return the sender's record after a request, for the caller to save, or None if it stays as it is."""
         registry = (await self._registry()).value
         key = key_of(report, token)
         if key not in registry:
             return None
         document = await self._document(registry[key])
-        record = updated = await self._record(key, registry[key])
+        record = updated = _record_in(document, key)
         now_us = self._context.clock_state().reading.epoch_us
         if report is not None and report.tally is not None:
             if record.run not in {"", report.run, report.follows}:
@@ -98,12 +94,7 @@ class Sites:
             )
         if has_events and (report is not None or abs(now_us - (record.sent_us or 0)) >= UNKNOWN_EVERY_US):
             updated = replace(updated, sent_us=now_us)
-        # This save is not urgent, so that a full disk refuses it together with the events.
-        return (
-            None
-            if updated == record
-            else partial(self._documents.save, document, msgspec.json.encode(updated))
-        )
+        return None if updated == record else (document, msgspec.json.encode(updated))
 
     async def listed(self) -> list[Listed]:
         """Return all senders with their records."""
@@ -168,13 +159,17 @@ class Sites:
     async def _document(self, sender: Sender) -> Revision[Record | None]:
         return await self._documents.load(
             f"{REGISTRY}/{sender.slot}",
-            lambda content, _: msgspec.json.decode(content or b"null", type=Record | None),
+            lambda content, _: _decode_record(content or b"null"),
         )
 
     async def _record(self, key: str, sender: Sender) -> Record:
-        # A slot keeps the record of its former sender until the new one has sent.
-        found = (await self._document(sender)).value
-        return found if found is not None and found.key == key else Record(key)
+        return _record_in(await self._document(sender), key)
+
+
+def _record_in(document: Revision[Record | None], key: str) -> Record:
+    # A slot keeps the record of its former sender until the new one has sent.
+    found = document.value
+    return found if found is not None and found.key == key else Record(key)
 
 
 def _latest_of_origin(replaced: list[Listed], report: Report) -> Record | None:

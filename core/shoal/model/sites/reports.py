@@ -80,6 +80,9 @@ class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
     missing_after_us: int | None = None
 
 
+_decode_report: Final = msgspec.json.Decoder(Report).decode
+
+
 def encode_report(report: Report) -> str:
     """Return the value of the header."""
     # Unlike msgspec, `json` escapes what a header cannot hold.
@@ -89,6 +92,6 @@ def encode_report(report: Report) -> str:
 def parse_report(header: str) -> Report:
     """Return the report in the header. Raises InvalidRequest."""
     try:
-        return msgspec.json.decode(header, type=Report)
+        return _decode_report(header)
     except (ValueError, RecursionError) as error:
         raise InvalidRequest(f"{SITE} is not the report of an output: {error}", pointer=SITE) from None
