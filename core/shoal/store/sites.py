@@ -85,8 +85,8 @@ class Sites:
         record = updated = _record_in(document, key)
         now_us = self._context.clock_state().reading.epoch_us
         if report is not None and report.tally is not None:
-            if record.run not in {"", report.run, report.follows}:
-                raise Unavailable("a copy of the sender has sent meanwhile: connect again")
+            if record.run not in {report.run, report.follows}:
+                raise Unavailable("the store was rolled back, or the sender was copied: connect again")
             is_first = record.tally is None
             former = _latest_of_origin(await self._replaced(registry, report), report) if is_first else None
             updated = replace(

@@ -20,7 +20,7 @@ from yarl import URL
 import shoal
 import shoal_host
 from shoal.client.alarms import RemoteAlarms
-from shoal.client.connectors import RemoteConnectors
+from shoal.client.connectors import RemoteConnectors, RemoteSites
 from shoal.client.retry import RetryPolicy
 from shoal.errors import InvalidRequest, ShoalError
 from shoal.features.alarms.rules import AlarmRule, SilentCondition
@@ -110,6 +110,7 @@ UNKNOWN = [
     call("alarms.remove", "alarm"),
     call("alarms.set_default_targets", []),
     call("connectors.remove", "out"),
+    *(call(f"sites.{name}", "unnamed") for name in ("dismiss", "forget")),
     call("host.request", "DELETE", "devices/{}"),
     call("host.request", "DELETE", "releases/{}"),
 ]
@@ -128,7 +129,7 @@ READS = [
     *(call(f"subscriptions.{name}", "sub") for name in ("get", "exists", "stats", "parked", "parked_page")),
     call("subscriptions.wait_for", "sub", 0),
     *(call("subscriptions.all_stats"), call("retention.get", "policy"), call("alarms.default_targets")),
-    *(call(f"{part}.list") for part in ("subscriptions", "retention", "alarms", "connectors")),
+    *(call(f"{part}.list") for part in ("subscriptions", "retention", "alarms", "connectors", "sites")),
     *(call(method, "e1") for method in METHODS if method.startswith("causation")),
     call("host._corrections"),
 ]
@@ -206,6 +207,10 @@ class Trial:
             await store.alarms.set("alarm", RULE)
         if method.startswith("connectors"):
             await self.make(call("connectors.set", "out"))
+        if method.startswith("sites"):
+            copy = {"stream_id": "copy", "event_id": "1", "event_type": "t", "occurred_at": 0, "data": 1}
+            url = f"{self.proxy.url}/v1/stores/{self._target.store}/copies"
+            (await self.proxy._session.post(url, json={"events": [copy]})).release()
         if method == "host._remove":
             await self.make(call("host._save"))
         if method == "host.request":
@@ -258,6 +263,8 @@ class Trial:
         ]
         if method.startswith(("alarms", "connectors")):
             found.append(await self.make(call(f"{method.partition('.')[0]}.list")))
+        if method.startswith("sites"):
+            found.append([each.name for each in (await self.store.sites.list()).sites])
         if method == "host.request":
             found += [await self.make(call(method, "GET", path)) for path in ("devices/{}", "releases/{}")]
         return found
@@ -365,7 +372,7 @@ async def test_a_change_of_tokens_is_sent_once(shoald, capsys):
 
 @pytest.mark.slow
 async def test_no_call_is_left_out():
-    parts = {"alarms": RemoteAlarms, "connectors": RemoteConnectors}
+    parts = {"alarms": RemoteAlarms, "connectors": RemoteConnectors, "sites": RemoteSites}
     offered = {
         *METHODS,
         *(f"{part}.{name}" for part, cls in parts.items() for name in vars(cls) if name[0] != "_"),

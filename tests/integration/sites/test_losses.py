@@ -131,6 +131,22 @@ async def test_a_restored_centre_says_that_it_has_not_heard_of_a_site_until_that
         await site.reconnect()
 
 
+@pytest.mark.parametrize("change", ["nothing", "its streams"])
+async def test_a_centre_that_is_rolled_back_twice_under_an_idle_site_is_refilled(fleet, tmp_path, change):
+    centre, spare = fleet.centre, await fleet.enter_async_context(Board(tmp_path / "spare"))
+    site = await fleet.sending_site(sales=1)
+    await centre.aclose()
+    await centre.copy_to(spare)
+    for sales in (2, 3, 4):
+        await spare.copy_to(centre)
+        await centre.restart()
+        if sales == 4 and change == "its streams":
+            await site.connect(exclude=["board-*"])
+        await site.sell()
+        await site.sent()
+        assert len(await fleet.events()) == 2 * sales
+
+
 async def test_a_second_restore_counts_no_loss_twice(fleet):
     site = await fleet.sending_site(sales=1)
     backup = await fleet.centre.back_up()

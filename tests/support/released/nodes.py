@@ -29,12 +29,10 @@ def previous_release() -> Path:
 
 
 @asynccontextmanager
-async def released_node(data_dir: Path, **settings: str) -> AsyncIterator[HttpNode]:
+async def released_node(data_dir: Path, port: int | None = None, **settings: str) -> AsyncIterator[HttpNode]:
     """Runs a node of the previous release, and stops it cleanly. `settings` are environment variables."""
     release = await asyncio.to_thread(previous_release)
-    process = Shoald(
-        data_dir, environ={**environ_of(release), "SHOAL_STORAGE_RESERVE_BYTES": "0", **settings}
-    )
+    process = Shoald(data_dir, port, {**environ_of(release), "SHOAL_STORAGE_RESERVE_BYTES": "0", **settings})
     try:
         await process.start()
         async with aiohttp.ClientSession() as session:

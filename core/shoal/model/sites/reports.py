@@ -61,7 +61,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     run: _Id = ""
     """A random id of the connection."""
     follows: _Id = ""
-    """The `run` of the `Standing` that this connection has got."""
+    """The `run` that the sender expects in its record. Another shows that either end went back, or has a copy."""
     tally: Tally | None = None
 
 

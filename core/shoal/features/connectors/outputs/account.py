@@ -45,8 +45,8 @@ class Book(msgspec.Struct, frozen=True, omit_defaults=True):
     """Its `lost` has only the events that the output has missed when it compared the counts."""
     since: Mark = Mark(0, 0)
     """Where the count began."""
-    confirmed: Mark = Mark(0, 0)
-    """What the target has last confirmed. The tally is further if later events needed no request."""
+    confirmed: int = 0
+    """The last position that the target has recorded. The tally is further if later events needed no request."""
     checkpoint: int | None = None
     """The checkpoint with which the book was saved. If the output is further, it has sent without counting."""
     branch: str = ""
@@ -100,7 +100,12 @@ class Account:
             secrets.token_hex(4), position, epoch_us, sent, 0, former.lost + lost, former.gaps + has_gap
         )
         await self._save(
-            replace(self.book, tally=tally, since=Mark(position, sent), confirmed=Mark(position, sent))
+            replace(
+                self.book,
+                tally=tally,
+                since=Mark(position, sent),
+                confirmed=min(position, self.book.confirmed),
+            )
         )
 
     def introduction(self, *, continues: bool) -> Report:
@@ -144,7 +149,7 @@ class Account:
 
     def confirmed(self, tally: Tally) -> None:
         """Note that the target has recorded this tally."""
-        self.book = replace(self.book, confirmed=Mark(tally.position, tally.sent))
+        self.book = replace(self.book, confirmed=tally.position)
 
     def count(self, rows: Sequence[Row], *, is_partial: bool) -> None:
         """Count a batch that was sent. The feed saves that with the output's progress."""
@@ -173,9 +178,7 @@ class Account:
 
     def has_sent_beyond(self, standing: Standing, held_through: int) -> bool:
         """Return whether both the target's record and its receipts lack events that the output has sent."""
-        known = self._comparable(standing)
-        sent = self.book.since.sent if known is None else known.sent
-        return sent < self.book.confirmed.sent and held_through < self.book.confirmed.position
+        return max(held_through, standing.tally.position if standing.tally else 0) < self.book.confirmed
 
     async def compare(self, standing: Standing | None, start: int) -> list[str]:
         """Count what the target lacks and will not get. Call this once the output knows where it continues.
@@ -228,7 +231,7 @@ class Account:
             rewound = replace(
                 tally, position=base.position, epoch_us=epoch_us, sent=base.sent, is_partial=False
             )
-            await self._save(replace(self.book, tally=rewound, confirmed=base))
+            await self._save(replace(self.book, tally=rewound, confirmed=base.position))
             return []
         streams = await self._shortened(base.position)
         # An erasure leaves no positions, so each erased event may be one of the missing ones.

@@ -166,6 +166,8 @@ class OtherShoal:
         """Send an empty batch that asks for a receipt. A store that was restored meanwhile refuses it."""
         _, _, saved = await self._post([], self._claim(sender, progress))
         self._given = {**self._given, **saved}
+        if self._report is not None and self.tally is not None:
+            self._report = replace(self._report, follows=self._report.run)
         return saved
 
     def _claim(self, sender: str, at: Progress) -> dict[str, str]:
