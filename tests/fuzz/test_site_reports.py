@@ -16,7 +16,8 @@ def test_a_damaged_report_is_refused_or_can_be_listed():
     random, registry, records = Random(1), {}, {}
     tally = Tally("count", 5, 1_800_000_000_000_000, 5, 1, 2, 3, is_partial=True)
     whole = Report("kü/", "origin", "history", "", "out", "id", missing_after_us=1, tally=tally)
-    assert parse_report(sound := encode_report(whole)) == whole
+    sound = encode_report(whole)
+    assert parse_report(sound) == whole
     assert sound.isascii()
     for _ in range(600):
         header = [*sound]

@@ -262,7 +262,7 @@ async def test_only_a_response_about_the_batch_refuses_it_and_a_web_page_is_not_
         request = (await reader.readuntil(b"\r\n\r\n")).lower()
         if not request.startswith(b"get /v1/cluster "):
             sent = await reader.readexactly(int(request.split(b"content-length: ")[1].split()[0]))
-            assert gzip.decompress(sent).startswith(b'{"events"')
+            assert sent.startswith(b'{"events"')
         writer.write(f"HTTP/1.1 {head}\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode())
         await writer.drain()
 

@@ -90,6 +90,8 @@ async def test_a_new_prefix_needs_a_start_once_the_output_has_sent(fleet, start,
     for prefix in ("k2/", None):
         refusal = await site.http.call("PUT", "/v1/outputs/out", {"url": site.link.url, "prefix": prefix})
         assert (refusal.status, f"--from {start}" in refusal.json["detail"]) == (400, True)
+    with pytest.raises(AssertionError, match="Add --from now"):
+        await command("output", "set", "out", "--prefix", "k2/", "--url", site.http.url)
     await command("output", "set", "out", "--prefix", "k2/", "--from", start, "--url", site.http.url)
     await site.sell()
     await site.sent()

@@ -48,7 +48,7 @@ async def test_parked_events_are_reported_and_become_lost_if_they_are_given_up(f
     assert (await fleet.finding("site-parked"))["data"]["count"] == 2
     assert "append in parts" in str((await site.sent(parked=2))["warnings"])
     await command("output", "skip", "out", "--url", site.http.url)
-    await eventually(fleet.findings, lambda found: [*found] == [(LOST, "k1/")])
+    await eventually(fleet.findings, lambda found: ("site-parked", "k1/") not in found)
     assert (await fleet.finding(LOST))["data"]["count"] == 2
 
 

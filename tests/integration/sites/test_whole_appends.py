@@ -44,6 +44,13 @@ async def test_a_batch_ends_where_an_append_ends(fleet, monkeypatch, source_of_r
     assert {sum(sizes[: end + 1]) for end in range(len(sizes))} <= {1_201, 2_200, 3_199, 3_202}
 
 
+async def test_a_backlog_is_compressed(fleet):
+    site = await fleet.sending_site()
+    site.link.limit = 60_000
+    await site.measure(*["the same words " * 100] * 200)
+    assert site.link.breaks == 0
+
+
 async def test_only_an_append_that_exceeds_the_centres_limit_is_split(fleet):
     await fleet.centre.start(None, {"limits.events_per_append": 10})
     site = await fleet.site("k1/")

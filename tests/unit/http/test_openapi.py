@@ -91,7 +91,7 @@ def test_each_operation_is_complete(method: str, path: str, operation: dict[str,
     assert ("requestBody" in operation) is (
         method in {"post", "put", "patch"}
         and path not in without_body
-        and not path.endswith(("/replay", "/rotate", "/skip", "/test"))
+        and not path.endswith(("/dismiss", "/replay", "/rotate", "/skip", "/test"))
     )
 
 

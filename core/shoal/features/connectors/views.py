@@ -96,7 +96,6 @@ class Output(OutputDefinition, frozen=True, kw_only=True, forbid_unknown_fields=
 
     name: str
     status: Status
-    start: Literal["beginning", "now"] = "beginning"
 
 
 class InputList(msgspec.Struct, frozen=True):

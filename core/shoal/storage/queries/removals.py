@@ -136,7 +136,11 @@ def _types_and_tags(selection: EventFilter) -> Query:
 
 @reads(no_payloads)
 def shortened_streams(
-    connection: apsw.Connection, selects: Callable[[str], bool], after: int, count: int, *, or_deleted: bool
+    connection: apsw.Connection,
+    selects: Callable[[str], bool],
+    after: int,
+    count: int,
+    or_deleted: bool,  # noqa: FBT001 - the writer thread passes arguments positionally
 ) -> list[str]:
     """Return up to `count` streams that `selects` accepts, and that may have lost events after a position.
 

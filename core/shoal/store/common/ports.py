@@ -618,7 +618,12 @@ class Queries(Protocol):
         """Return whether retention or scavenging has removed events that a subscription could have selected."""
 
     def shortened_streams(
-        self, connection: Any, selects: Callable[[str], bool], after: int, count: int, *, or_deleted: bool
+        self,
+        connection: Any,
+        selects: Callable[[str], bool],
+        after: int,
+        count: int,
+        or_deleted: bool,  # noqa: FBT001 - the writer thread passes arguments positionally
     ) -> list[str]:
         """Return up to `count` streams that `selects` accepts, and that may have lost events after a position.
 

@@ -272,6 +272,9 @@ def _options_of(shown: Input | Output, change: Change) -> dict[str, Any]:
     """Return those of a connector's options that do not have their default."""
     values = msgspec.structs.asdict(with_own_topics(shown) if isinstance(shown, InputDefinition) else shown)
     defaults = {each.name: each.default for each in msgspec.structs.fields(shown)}
+    defaults["start"] = (
+        "beginning"  # If it were kept as an option, it would let a new prefix send everything again.
+    )
     return {name: values[name] for name in change.spellings if values[name] != defaults[name]}
 
 
