@@ -86,7 +86,7 @@ async def test_a_rule_that_refuses_everything_parks_nothing_and_keeps_the_order(
     for module in (engine, batches):
         monkeypatch.setattr(module, "BATCH_EVENTS", 4)
     monkeypatch.setattr(engine, "IDLE_RETRIES", 10**6)
-    monkeypatch.setattr("shoal.store.subscriptions.output_progress.CHECKPOINT_LAG_POSITIONS", 1)
+    monkeypatch.setattr("shoal.store.subscriptions.output_feed.CHECKPOINT_LAG_POSITIONS", 1)
     target.failure = Suspect("a rule")
     for first in range(0, 12, 2):
         await server.append("a", first, first + 1)

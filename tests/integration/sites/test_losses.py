@@ -159,19 +159,39 @@ async def test_a_second_restore_counts_no_loss_twice(fleet):
         assert (await fleet.finding(LOST))["data"]["count"] == 1
 
 
-async def test_a_lost_response_is_not_counted_twice(fleet):
-    site = await fleet.sending_site(sales=1)
-    backup = await fleet.centre.back_up()
+async def lose_a_response(site):
+    """Let the centre store 400 events, and keep the site from hearing of that."""
     await site.link.cut()
     await site.http.append("meter", *(str(hash((each, 1))) for each in range(400)))
     site.link.is_up, site.link.limit, site.link.loses_responses = True, 5_000, True
     await eventually(lambda: site.link.breaks)
+
+
+async def test_a_lost_response_is_not_counted_twice(fleet):
+    site = await fleet.sending_site(sales=1)
+    backup = await fleet.centre.back_up()
+    await lose_a_response(site)
     status = await site.reconnect()
     assert (status["transferred"], status["skipped"], (await fleet.sites())[0]["sent"]) == (0, 400, 402)
     await site.delete("order-0")
     await fleet.centre.start(backup)
     await site.reconnect()
     assert await fleet.findings() == {}
+
+
+async def test_events_whose_response_was_lost_and_that_were_then_erased_hide_no_later_loss(fleet):
+    site = await fleet.sending_site()
+    await lose_a_response(site)
+    await site.link.cut()
+    backup = await fleet.centre.back_up()
+    await site.delete("meter", "hard=true")
+    await site.reconnect()
+    await site.sell()
+    await site.sent()
+    await site.delete("order-0")
+    await fleet.centre.start(backup)
+    await site.reconnect()
+    await fleet.finding(LOST)
 
 
 async def test_a_loss_is_reported_without_its_size_if_events_were_sent_without_a_count(fleet, monkeypatch):

@@ -98,7 +98,7 @@ async def wrong_with(fleet, site):
     )
 
 
-@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + in_soak(40, otherwise=4)))
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + in_soak(40, otherwise=5)))
 async def test_a_sites_total_is_right_or_the_centre_names_the_site(fleet, tmp_path, monkeypatch, seed):
     random, full, free_bytes = Random(seed), set(), RealFiles.free_bytes
     monkeypatch.setattr(
@@ -117,8 +117,8 @@ async def test_a_sites_total_is_right_or_the_centre_names_the_site(fleet, tmp_pa
     for board in (fleet.centre, *sites):
         await faults.back_up(board)
     # The first site has only outages.
-    own = {site: random.sample(OF_SITES, number) for number, site in enumerate(sites)}
-    of_centre = random.sample(OF_CENTRE, random.randrange(3))
+    own = {sites[0]: [], sites[1]: [OF_SITES[seed % len(OF_SITES)]], sites[2]: random.sample(OF_SITES, 2)}
+    of_centre = random.sample(OF_CENTRE, (seed + 1) % 3)
     story = []
     for _ in range(STEPS):
         site = random.choice(sites)

@@ -11,6 +11,7 @@ from itertools import count
 import pytest
 
 from shoal.errors import DiskFull, Unavailable
+from shoal.model.delivery.stream_choice import StreamChoice
 from shoal.store.pipeline.redefinitions import Redefinitions
 from shoal.store.reads.loss_records import lost_events
 from shoal.types import ANY_VERSION
@@ -159,16 +160,16 @@ async def test_an_output_that_begins_again_forgets_its_parked_events_unless_the_
     async with opened(small(tmp_path), inline_dependencies()) as node:
         store = node.store("main")
         await store.streams.append("order", ANY_VERSION, events(2))
-        await store.output_progress.restart("out", None, 0)
+        await store.output_progress.restart("out", StreamChoice(), 0)
         with store.output_progress.feed("out") as feed:
             await feed.finish(await feed.next(2), {1: "refused"})
             await feed.saved()
         node.sequencer.disk_full = DiskFull("the disk is full")
         with pytest.raises(DiskFull):
-            await store.output_progress.restart("out", "o*", 0)
+            await store.output_progress.restart("out", StreamChoice("o*"), 0)
         node.sequencer.disk_full = None
         await store.streams.append("other", ANY_VERSION, events(1))
         assert (await store.subscriptions.stats("$output:out")).parked == 1
-        await store.output_progress.restart("out", "o*", 0)
+        await store.output_progress.restart("out", StreamChoice("o*"), 0)
         stats = await store.subscriptions.stats("$output:out")
         assert (stats.parked, stats.lag) == (0, 3)

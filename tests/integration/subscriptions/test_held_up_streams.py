@@ -13,6 +13,7 @@ import shoal
 from shoal.base.findings import one_per_cause
 from shoal.errors import InvalidRequest, Timeout
 from shoal.model.delivery import delivery, settlement
+from shoal.model.delivery.stream_choice import StreamChoice
 from shoal.node.node import Dependencies
 from shoal.store.subscriptions import parked
 from shoal.testing.clock import FakeClock
@@ -169,7 +170,7 @@ async def test_a_subscription_without_a_consumer_stalls_and_its_remedies_end_tha
         store = node.store("main")
         await store.subscriptions.create("stream", "other", "idle")
         await store.subscriptions.create("stream", "s", "the nightly job")
-        await store.output_progress.restart("copy", None, 0)
+        await store.output_progress.restart("copy", StreamChoice(), 0)
         await append(store, 1)
     early, (finding,) = await after_restart(4 * MINUTE_MS, 2 * MINUTE_MS)
     assert (early, finding.kind, finding.subject) == ([], "subscription-stalled", "main/the nightly job")

@@ -9,6 +9,7 @@ import pytest
 from shoal.base.futures import cancel_and_wait
 from shoal.errors import DatabaseCorrupt, DiskFull, Timeout, WrongExpectedVersion
 from shoal.model.delivery.losses import Loss
+from shoal.model.delivery.stream_choice import StreamChoice
 from shoal.model.machine.commands import Append
 from shoal.store.reads import needed_events
 from shoal.store.streams import losses
@@ -125,7 +126,7 @@ async def test_repeated_losses_share_a_record_and_one_finding_for_a_day(store, c
 
 
 async def test_each_loss_of_an_output_has_its_own_record(store):
-    await store.output_progress.restart("copy", None, 0)
+    await store.output_progress.restart("copy", StreamChoice(), 0)
     streams = [f"s{number}" for number in range(losses.SINGLE_RECORDS + 2)]
     for stream in streams:
         await append(store, "x", stream)

@@ -13,7 +13,7 @@ from shoal.features.connectors.outputs.delivery import deliver
 from shoal.features.connectors.outputs.place import Place
 from shoal.features.connectors.outputs.target import KeepsReceipts, SkipsRepeats, Target
 from shoal.model.rows import POSITION, STREAM_ID, Row
-from shoal.store.subscriptions.output_progress import OutputFeed
+from shoal.store.subscriptions.output_feed import OutputFeed
 from shoal.types import Event
 
 _SPLIT: Final = (

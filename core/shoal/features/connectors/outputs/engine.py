@@ -51,7 +51,7 @@ from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal.model.receipts import Progress
 from shoal.model.rows import EPOCH_US, POSITION, Row
 from shoal.outbound.attempt import reason_for
-from shoal.store.subscriptions.output_progress import OutputFeed
+from shoal.store.subscriptions.output_feed import OutputFeed
 
 CONNECT_S: Final = 20.0
 SEND_S: Final = 15.0
