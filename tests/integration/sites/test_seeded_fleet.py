@@ -54,10 +54,13 @@ class Faults:
 
     async def fill(self, site):
         """Fill the disk, so that the node overrides the output's hold on the events that a policy would remove."""
-        await site.http.call("PUT", "/v1/retention/till", {"max_count": 1})
+        await site.link.cut()
+        reply = await site.http.call("PUT", "/v1/retention/till", {"pattern": "till", "max_count": 1})
+        assert reply.status in {200, 507}, reply.body
+        await site.sell(5)
         self.full.add(site.data_dir)
         await site.sell(3)
-        await asyncio.sleep(0.1)
+        await asyncio.sleep(0.3)
         self.full.clear()
 
     async def break_link(self, site):
@@ -66,6 +69,9 @@ class Faults:
 
     async def tidy(self, site):
         """Delete the finished orders, which is harmless unless the centre loses them."""
+        site.link.repair()
+        await site.sell(2)
+        await asyncio.sleep(0.2)
         if (await site.http.call("GET", "/v1/outputs/out")).json["status"]["lag"] == 0:
             for each in (await site.http.call("GET", "/v1/streams?pattern=order-*")).json["streams"]:
                 await site.http.call("DELETE", f"/v1/streams/{each['stream_id']}")
@@ -127,6 +133,9 @@ async def test_a_sites_total_is_right_or_the_centre_names_the_site(fleet, tmp_pa
         await getattr(faults, kind)(fleet.centre if kind == "back_up" and random.random() < 0.6 else site)
         await asyncio.sleep(random.choice([0, 0.01, 0.06]))
         assert sum(each["data"] for each in await fleet.events("k0/*")) == 0, "an append is torn"
+
+    for kind in of_centre:
+        await getattr(faults, kind)(sites[0])
 
     # An idle output asks its target only every five minutes, and a restart makes it ask at once.
     for site in sites:
