@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.sites import command, keep
+from tests.support.sites import Board, command, keep
 
 STREAMS = ("board-1", "order-1", "order-2", "till")
 
@@ -65,6 +65,33 @@ async def test_a_restored_centre_gets_the_events_of_former_choices_too(fleet):
     await fleet.centre.start(backup)
     await site.reconnect()
     assert len(await fleet.events()) == 2
+
+
+@pytest.mark.parametrize("how", ["restored", "rolled back"])
+@pytest.mark.parametrize("is_sent_first", [False, True])
+async def test_further_streams_hide_no_loss_at_the_centre(fleet, tmp_path, how, is_sent_first):
+    centre, spare = fleet.centre, await fleet.enter_async_context(Board(tmp_path / "spare"))
+    site = await fleet.sending_site(sales=1, stream_pattern="order-*")
+    backup = await centre.back_up()
+    await centre.copy_to(spare)
+    await site.sell(2)
+    await site.sent()
+    await site.delete("order-1")
+    await site.link.cut()
+    await site.connect()
+    if is_sent_first:
+        await site.reconnect()
+        assert await fleet.findings() == {}
+    await centre.aclose()
+    await spare.copy_to(centre)
+    await (centre.start(backup) if how == "restored" else centre.restart())
+    await site.reconnect()
+    assert sorted(each["stream_id"] for each in await fleet.events()) == [
+        "k1/order-0",
+        "k1/order-2",
+        *["k1/till"] * 3,
+    ]
+    await fleet.finding("site-lost-events")
 
 
 async def test_excluded_streams_are_not_held_and_count_as_neither_lag_nor_loss(fleet):

@@ -43,10 +43,10 @@ class Book(msgspec.Struct, frozen=True, omit_defaults=True):
     history: str
     tally: Tally
     """Its `lost` has only the events that the output has missed when it compared the counts."""
-    since: Mark = Mark(0, 0)
-    """Where the count began."""
-    confirmed: int = 0
-    """The last position that the target has recorded. The tally is further if later events needed no request."""
+    since: Mark | None = None
+    """Where the count began. It is None if the count leaves out events that the target got before."""
+    confirmed: Tally = Tally("")
+    """The last tally that the target is known to have recorded."""
     checkpoint: int | None = None
     """The checkpoint with which the book was saved. If the output is further, it has sent without counting."""
     branch: str = ""
@@ -91,22 +91,20 @@ class Account:
             return
         await self.begin_count(book.tally.sent)
 
-    async def begin_count(self, sent: int, *, lost: int = 0, has_gap: bool = False) -> None:
-        """Begin another count at the output's checkpoint, and add what was found to be missing."""
+    async def begin_count(
+        self, sent: int, *, lost: int = 0, has_gap: bool = False, is_whole: bool = True
+    ) -> None:
+        """Begin another count at the output's checkpoint, and add what was found to be missing.
+
+        The count is not whole if the output has gone back past events that it has sent, and may have removed since.
+        """
         position = self._progress.reached(self._name)
         epoch_us = await self._progress.recorded_us(position) or 0
         former = self.book.tally
         tally = Tally(
             secrets.token_hex(4), position, epoch_us, sent, 0, former.lost + lost, former.gaps + has_gap
         )
-        await self._save(
-            replace(
-                self.book,
-                tally=tally,
-                since=Mark(position, sent),
-                confirmed=min(position, self.book.confirmed),
-            )
-        )
+        await self._save(replace(self.book, tally=tally, since=Mark(position, sent) if is_whole else None))
 
     def introduction(self, *, continues: bool) -> Report:
         """Return the report with which a connection begins."""
@@ -149,7 +147,12 @@ class Account:
 
     def confirmed(self, tally: Tally) -> None:
         """Note that the target has recorded this tally."""
-        self.book = replace(self.book, confirmed=tally.position)
+        self.book = replace(self.book, confirmed=tally)
+
+    async def fenced(self, tally: Tally) -> None:
+        """Like `confirmed`, for a connection's first tally. That may begin a count, and no batch may follow it."""
+        if tally != self.book.confirmed:
+            await self._save(replace(self.book, confirmed=tally))
 
     def count(self, rows: Sequence[Row], *, is_partial: bool) -> None:
         """Count a batch that was sent. The feed saves that with the output's progress."""
@@ -178,9 +181,14 @@ class Account:
 
     def has_sent_beyond(self, standing: Standing, held_through: int) -> bool:
         """Return whether both the target's record and its receipts lack events that the output has sent."""
-        return max(held_through, standing.tally.position if standing.tally else 0) < self.book.confirmed
+        confirmed = self.book.confirmed
+        recorded = standing.tally or Tally("")
+        if recorded.count_id == confirmed.count_id:
+            return max(held_through, recorded.position) < confirmed.position
+        # The record may be of the present count although the response was lost. Any other count is an earlier one.
+        return recorded.count_id != self.book.tally.count_id and held_through < confirmed.position
 
-    async def compare(self, standing: Standing | None, start: int) -> list[str]:
+    async def compare(self, standing: Standing | None, start: int, *, has_gone_back: bool) -> list[str]:
         """Count what the target lacks and will not get. Call this once the output knows where it continues.
 
         `start` is the position before the output's first event. If something was lost, return a few of its streams.
@@ -194,14 +202,14 @@ class Account:
                     self.book, tally=replace(known, parked=0, lost=tally.lost, gaps=tally.gaps)
                 )
             return []
-        if tally.position > self._progress.reached(self._name):
+        if tally.position > self._progress.reached(self._name) or (has_gone_back and self.book.since is None):
             return await self._after_going_back(known, start)
         if standing is None or known is not None:
             return []
         # The target has no record of this count. If it knows a former output, this one may begin beyond its end.
         former = standing.tally if standing.output_id != self.book.output_id else None
         if former is None or former.position >= start:
-            await self.begin_count(tally.sent)
+            await self.begin_count(tally.sent, is_whole=self.book.since is not None)
             return []
         lost = await self._progress.count_between(self._name, former.position, start)
         streams = await self._shortened(former.position)
@@ -219,7 +227,7 @@ class Account:
         base = None
         if known is not None and known.position <= reached:
             base = Mark(known.position, known.sent)
-        elif since.position <= reached <= max(start, since.position):
+        elif since is not None and since.position <= reached <= max(start, since.position):
             base = since
         if base is None:
             streams = await self._shortened(reached)
@@ -231,7 +239,7 @@ class Account:
             rewound = replace(
                 tally, position=base.position, epoch_us=epoch_us, sent=base.sent, is_partial=False
             )
-            await self._save(replace(self.book, tally=rewound, confirmed=base.position))
+            await self._save(replace(self.book, tally=rewound))
             return []
         streams = await self._shortened(base.position)
         # An erasure leaves no positions, so each erased event may be one of the missing ones.

@@ -152,7 +152,7 @@ class Place:
             )
             self._note_gap(streams)
             if self.account is not None:
-                await self.account.begin_count(0, has_gap=bool(streams))
+                await self.account.begin_count(0, has_gap=bool(streams), is_whole=not offered)
         await self._save(replace(self.saved, restart=False, is_refill=False))
 
     async def follow(self, target_id: str | None, keeper: KeepsReceipts | None) -> bool:
@@ -160,7 +160,9 @@ class Place:
         standing = keeper.standing if keeper else None
         has_gone_back = await self._go_back(target_id, keeper.first_receipts if keeper else {}, standing)
         if self.account is not None:
-            self._note_gap(await self.account.compare(standing, self.saved.after))
+            self._note_gap(
+                await self.account.compare(standing, self.saved.after, has_gone_back=has_gone_back)
+            )
             await self._save(self.saved)
         return has_gone_back
 
@@ -215,6 +217,8 @@ class Place:
         ledger = self.saved.ledger.with_fence(keeper.first_receipts, self.reached, secrets.token_hex(8))
         await self._save(replace(self.saved, ledger=ledger))
         await keeper.confirm(*ledger.fence.as_receipt())
+        if self.account is not None and keeper.tally is not None:
+            await self.account.fenced(keeper.tally)
 
     async def next_round(self, retried: int | None) -> None:
         """Call this before the output goes back or unparks events. `retried` is the first event that it unparks."""
