@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from msgspec import to_builtins
 
 from shoal.features.connectors.outputs.other_shoal import OtherShoal
-from shoal.features.connectors.outputs.target import WrongSetup
+from shoal.features.connectors.outputs.target import Origin, WrongSetup
 from shoal.firmware.device import DeviceStatus
 from shoal.firmware.status import SystemStatus
 from shoal_host.group import main
@@ -84,7 +84,7 @@ async def test_the_status_of_a_current_node_names_its_old_member(old):
 
 
 async def test_an_output_sends_nothing_to_an_old_node(old):
-    target = OtherShoal(f"shoal+{old.url}", origin=None)
+    target = OtherShoal(f"shoal+{old.url}", Origin("out", "main", "history"))
     try:
         with pytest.raises(WrongSetup, match=MESSAGE):
             await target.connect()

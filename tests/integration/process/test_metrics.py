@@ -110,6 +110,7 @@ CONNECTORS = {
     "input_last_error_timestamp_seconds:main:home": 0,
     "output_failing:main:out": 1,
     "output_events_total:main:out": 3,
+    "output_skipped_total:main:out": 0,
     "output_parked:main:out": 1,
     "output_lag:main:out": 2,
     "output_lost_total:main:out": 0,

@@ -11,9 +11,9 @@ from itertools import count
 import pytest
 
 from shoal.errors import DiskFull, Unavailable
+from shoal.model.delivery.losses import Loss
 from shoal.model.delivery.stream_choice import StreamChoice
 from shoal.store.pipeline.redefinitions import Redefinitions
-from shoal.store.reads.loss_records import lost_events
 from shoal.types import ANY_VERSION
 from tests.support.fixtures.nodes import events, inline_dependencies, opened, small
 
@@ -63,7 +63,8 @@ async def readable(store, name):
 
 async def recorded(store, name):
     records = await store.streams.read("$retention") if await store.streams.exists("$retention") else []
-    return sum(lost_events(each, name) for each in records)
+    losses = (Loss.decode(each.data_raw) for each in records)
+    return sum(each.events for each in losses if each.subscription == name)
 
 
 async def turns(number):
