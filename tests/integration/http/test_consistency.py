@@ -33,7 +33,7 @@ from tests.support.waiting import eventually
 
 READS = [route for route in ROUTES if "consistency" in route.query.__struct_fields__]
 """Every route that takes `consistency`. A new one fails until `ask` can send a request that succeeds."""
-IDS = {"stream_id": "s", "version": "0", "event_id": "e", "id": "c", "name": "n"}
+IDS = {"site": "k1", "stream_id": "s", "version": "0", "event_id": "e", "id": "c", "name": "n"}
 BODIES = {
     "/query": {"items": [{"types": ["t"]}]},
     "/export/beginnings": {"streams": [{"stream_id": "s", "version": 0, "through": 1}]},

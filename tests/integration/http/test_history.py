@@ -28,7 +28,15 @@ REQUIRED = {
     "/latest": "?wait_for=9&wait_ms=0",
     "/dashboard": "?wait_for=9&wait_ms=0",
 }
-IDS = {"stream_id": "orders", "version": "0", "event_id": "id", "id": "c", "name": "s", "correction": "c"}
+IDS = {
+    "site": "k1",
+    "stream_id": "orders",
+    "version": "0",
+    "event_id": "id",
+    "id": "c",
+    "name": "s",
+    "correction": "c",
+}
 
 
 def path_of(route: Any) -> str:

@@ -17,6 +17,7 @@ from tests.support.routes import ROUTES
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 IDS = {
+    "site": "k1",
     "token_id": "0",
     "device": "pump",
     "log": "0" * 16,
