@@ -95,7 +95,7 @@ async def test_a_mistake_changes_no_output(node, silent):
         "out --stream ''": "must not be empty",
         "out ''": "the URL is empty",
         "out --unset ''": "must not be empty",
-        "out --unset streams": "one of stream, exclude, from, prefix, merge, table, retention-hold-max, and not 'streams'",
+        "out --unset streams": "exclude, from, prefix, merge, table, retention-hold-max, and not 'streams'",
         "out --unset token": "--unset takes one of",
         "out --unset stream --stream b": "both given and unset",
         f"out {before['url']} --unset stream --replace": "leave out --unset",

@@ -68,6 +68,7 @@ async def test_a_site_whose_backup_has_all_that_the_centre_has_is_not_behind(fle
     await site.reconnect()
     await site.start(backup)
     assert (await site.sent())["skipped"] == 4
+    assert "0 events stored since it last started, and 4 skipped" in await printed(site, "output", "list")
     assert ([*await fleet.findings()], await fleet.findings(site)) == ([(REPLACED, "k1/")], {})
 
 

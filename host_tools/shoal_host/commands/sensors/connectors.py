@@ -17,6 +17,7 @@ import msgspec
 from click.core import ParameterSource
 
 from shoal.base.amounts import format_duration
+from shoal.base.text import counted
 from shoal.errors import NotFound
 from shoal.features.connectors.advice import lets_publishers_choose, warnings_about
 from shoal.features.connectors.definitions import (
@@ -56,7 +57,7 @@ _WITHOUT_PREFIX: Final = (
 )
 _START_POLLS: Final = 15
 _DISCOVERY_S: Final = 15
-_COUNTS: Final = {"input": ("skipped", "lost"), "output": ("lag", "skipped", "parked", "lost")}
+_COUNTS: Final = {"input": ("skipped", "lost"), "output": ("lag", "parked", "lost")}
 
 _name = click.argument("name", metavar="NAME", type=NAME)
 _address = click.argument("address", metavar="[URL]", required=False, envvar=URL_VARIABLE)
@@ -398,6 +399,11 @@ def _print_list(kind: Kind, found: list[Input | Output]) -> None:
     for each in found:
         if each.status.discovery is not None:
             note(f"{each.name} has {_discovered(each.status.discovery)}")
+        if kind == "output" and each.status.skipped:
+            note(
+                f"{each.name} has had {counted(each.status.transferred, 'event')} stored since it last started, and "
+                f"{each.status.skipped:,} skipped that its target already had"
+            )
         _note_problems(kind, each)
 
 
