@@ -123,14 +123,12 @@ def test_of_100_sites_those_with_problems_come_first(own_node, page) -> None:
     for number in range(98):
         report(page, own_node, f"kiosk-{number:02}/", lost=5 * (number in {50, 97}))
     report(page, own_node, long, lost=1)
-    report(page, own_node, "..")
+    report(page, own_node, "..")  # A URL cannot hold this name, so the site is named after its origin.
     page.goto(f"{own_node.url}/#/connectors")
     names = cells(card(page, "Sites"), "Site")
     expect(names).to_have_count(20)
-    assert names.all_inner_texts()[:5] == ["kiosk-50/", "kiosk-97/", long, "..", "kiosk-00/"]
+    assert names.all_inner_texts()[:5] == ["kiosk-50/", "kiosk-97/", long, "2-2e2e", "kiosk-00/"]
     expect(card(page, "Sites")).to_contain_text("3 with problems")
-    # A browser would send the request for this name to the route of the store itself.
-    expect(site(page, "..").get_by_role("button")).to_have_count(0)
     check_view(page, "sites")
     page.set_viewport_size({"width": 820, "height": 800})  # A tablet has little room for the columns.
     assert page.evaluate("document.documentElement.scrollWidth") <= 820

@@ -74,8 +74,6 @@ function siteRows({ senders, problems }, controls) {
 }
 
 function actions({ name, senders, problems }, refresh) {
-	// A browser would resolve these names as parts of the path, even if they are encoded, and so call another route.
-	if (/^\.{1,2}$/.test(name)) return hint("None, because a URL cannot hold this name.");
 	// Dismiss asks too, because it cannot be undone, and the next refresh may move another site under the pointer.
 	const ending = [
 		"The problems of ",
