@@ -19,7 +19,9 @@ class Site(Board):
 
     def __init__(self, directory, link, prefix):
         super().__init__(directory)
-        self.link, self.prefix, self.sales = link, prefix, []
+        self.link = link
+        self.prefix = prefix
+        self.sales = []
         self._times = count(FIRST_SALE_US, 1_000_000)
 
     async def connect(self, **fields):

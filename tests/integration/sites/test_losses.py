@@ -163,7 +163,9 @@ async def lose_a_response(site):
     """Let the centre store 400 events, and keep the site from hearing of that."""
     await site.link.cut()
     await site.http.append("meter", *(str(hash((each, 1))) for each in range(400)))
-    site.link.is_up, site.link.limit, site.link.loses_responses = True, 5_000, True
+    site.link.limit = 5_000
+    site.link.loses_responses = True
+    site.link.is_up = True
     await eventually(lambda: site.link.breaks)
 
 

@@ -238,7 +238,8 @@ async def keep_a_backup(centre):
 
 
 async def test_the_sites_refill_a_restored_centre_which_names_the_site_that_cannot(fleet, tmp_path):
-    centre, first, second = fleet.centre, await fleet.add_site("k1"), await fleet.add_site("k2")
+    centre = fleet.centre
+    first, second = await fleet.add_site("k1"), await fleet.add_site("k2")
     await centre.save("site_eraser", "erase.sh")
     projection = takings(tmp_path / "takings.db")
     await first.append("customer-7", {"name": "Ada"})
@@ -283,6 +284,6 @@ async def test_the_sites_refill_a_restored_centre_which_names_the_site_that_cann
         await store.project(projection, discard_tables=True)
     assert await asyncio.to_thread(total_of, projection) == sum(first.sold + second.sold)
     await until_findings(centre, "site-lost-events")
-    status = await centre.shell("shoal status || true")
+    status = await centre.shell("shoal status || [ $? = 1 ]")  # A finding makes it exit with 1.
     assert "site k2/ has lost 1 event" in status
     assert "site k1/" not in status

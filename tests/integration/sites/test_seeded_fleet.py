@@ -27,7 +27,10 @@ OF_CENTRE = ("restore_centre", "restore_centre", "roll_back_centre", "fill_centr
 
 class Faults:
     def __init__(self, fleet, random, spare, full):
-        self.fleet, self.random, self.spare, self.full = fleet, random, spare, full
+        self.fleet = fleet
+        self.random = random
+        self.spare = spare
+        self.full = full
         self.backups = {}
 
     async def sell(self, site):

@@ -34,11 +34,15 @@ class Link:
         await asyncio.gather(*relays, return_exceptions=True)
 
     def repair(self):
-        self.is_up, self.limit, self.loses_responses = True, None, False
+        self.is_up = True
+        self.limit = None
+        self.loses_responses = False
 
     async def _relay(self, near_reader, near_writer):
         self._relays.add(asyncio.current_task())
-        writers, carriers, sent = [near_writer], [], 0
+        writers = [near_writer]
+        carriers = []
+        sent = 0
 
         async def carry(reader, writer, *, is_request):
             nonlocal sent

@@ -51,7 +51,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     """A random id, which the output changes when it finds that its disk went back in time or was copied."""
     output: Annotated[str, Meta(max_length=64)]
     output_id: _Id
-    """This changes if the output is removed and set again, which begins its counts anew."""
+    """This changes if the output is recreated, which resets its counts."""
     merges: bool = False
     continues: bool = False
     """Whether the output has sent to this address before."""
