@@ -20,7 +20,7 @@ SIZES: Final = {
     "store.pipeline.lanes": ("ENTRY_COMMANDS",),
     "store.reads.needed_events": ("UNDECIDED_EVENTS",),
     "store.reads.retention_holds": ("SCAN_LIMIT",),
-    "store.reads.stream_reads": ("TAIL_PAGE",),
+    "store.reads.tail_pages": ("TAIL_PAGE",),
     "store.state.memory": ("HEADS_CACHED", "DELETES_REMEMBERED"),
     "store.streams.losses": ("SINGLE_RECORDS",),
     "store.streams.surplus": ("MIN_EVENTS",),

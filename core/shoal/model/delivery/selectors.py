@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import operator
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from decimal import Decimal
 from typing import Any, Final
 
@@ -31,13 +31,15 @@ from shoal.model.encoding.values import exact_value, plain_number
 from shoal.model.lost import LOST_STREAM, is_lost
 from shoal.model.machine.commands import Definition
 from shoal.model.machine.stored_ids import decode_tags
-from shoal.model.reads.query import compile_filter, excluded_by
+from shoal.model.reads.query import compile_filter, excluded_by, items_of, scope_of
 from shoal.model.reads.selection import Selection, filter_of
 from shoal.model.rows import CONTENT_TYPE, DATA, EVENT_TYPE, STREAM_ID, TAGS, Row
 from shoal.model.series.series import is_index
-from shoal.types import EventFilter, decode_payload
+from shoal.types import EventFilter, QueryItem, decode_payload
 
 RowTest = Callable[[Row], bool]
+Routes = Sequence[tuple[str, str]]
+"""The (kind, key) pairs that select rows for a listener, such as ("stream", id), ("tag", name) or ("any", "")."""
 _Test = Callable[[Any], bool]
 
 _EVERY: Final = (("any", ""),)
@@ -68,7 +70,7 @@ class Selector(msgspec.Struct, frozen=True):
     stream_id: str | None
     selection: EventFilter
     residual: RowTest | None
-    routes: tuple[tuple[str, str], ...]
+    routes: Routes
 
 
 def compile_selector(definition: Definition) -> Selector:
@@ -76,15 +78,13 @@ def compile_selector(definition: Definition) -> Selector:
     wanted: Any = exact_value(definition.selector, None)
     match definition.type:
         case "stream":
-            return _stream(wanted)
+            return stream_selector(wanted)
         case "all" | "event_pattern":
-            return _filtered(selection := StreamChoice.of(definition).selection, _routes(selection))
+            return filter_selector(StreamChoice.of(definition).selection)
         case "projection":
-            selection = filter_of(msgspec.convert(wanted, Selection))
-            return _filtered(selection, _routes(selection))
+            return filter_selector(filter_of(msgspec.convert(wanted, Selection)))
         case "event_type":
-            types = (wanted,) if isinstance(wanted, str) else tuple(wanted)
-            return _filtered(selection := EventFilter(types=types), _routes(selection))
+            return filter_selector(EventFilter(types=(wanted,) if isinstance(wanted, str) else tuple(wanted)))
         case "event_payload":
             # Payloads need to be decoded exactly only if the selector has a number that a double would round.
             exact = definition != round_numbers(definition)
@@ -121,19 +121,34 @@ def within_stream(selector: Selector, stream_id: str) -> Selector:
     def matches(row: Row) -> bool:
         return row[STREAM_ID] == stream_id and selects(selector, row)
 
-    return msgspec.structs.replace(_stream(stream_id), matches=matches, residual=matches)
+    return msgspec.structs.replace(stream_selector(stream_id), matches=matches, residual=matches)
 
 
-def _routes(selection: EventFilter) -> tuple[tuple[str, str], ...]:
-    if selection.types:
-        return tuple(("type", name) for name in selection.types)
-    if (pattern := selection.stream_pattern) is None:
-        return _EVERY
+def routes_of(selection: EventFilter) -> tuple[Routes, ...]:
+    """Return one or more sets of routes. A row that matches `selection` is on a route of each set."""
+    found: list[Iterable[tuple[str, str]]] = []
+    if (items := items_of(selection)) is not None:
+        found.append(route for item in items for route in _item_routes(item))
+    if selection.stream_pattern is not None:
+        found.append([_pattern_route(selection.stream_pattern)])
+    if patterns := scope_of(selection):
+        found.append(map(_pattern_route, patterns))
+    return tuple(tuple(dict.fromkeys(routes)) for routes in found) or (_EVERY,)
+
+
+def _item_routes(item: QueryItem) -> Routes:
+    # A matching event has all the tags, so one of them is enough. The longest is probably the rarest.
+    return [("tag", max(item.tags, key=len))] if item.tags else [("type", name) for name in item.types]
+
+
+def _pattern_route(pattern: str) -> tuple[str, str]:
     beginning = _WILD.split(pattern, 1)[0]
-    return (("prefix", beginning) if beginning else ("pattern", pattern),)
+    return ("prefix", beginning) if beginning else ("pattern", pattern)
 
 
-def _stream(stream_id: str) -> Selector:
+def stream_selector(stream_id: str) -> Selector:
+    """Return the selector of all events of one stream."""
+
     def matches(row: Row) -> bool:
         return row[STREAM_ID] == stream_id
 
@@ -142,14 +157,12 @@ def _stream(stream_id: str) -> Selector:
 
 def _tagged(wanted: Any) -> Selector:
     if isinstance(wanted, list):
-        return _filtered(EventFilter(tags=tuple(wanted)), tuple(("tag", tag) for tag in wanted))
-    tags = tuple(wanted["all"])
-    # A matching event has all the tags, so it is enough to prefilter on one of them. Choose the longest tag, which is
-    # probably the rarest.
-    return _filtered(EventFilter(tags=tags, tags_match="all"), (("tag", max(tags, key=len)),))
+        return filter_selector(EventFilter(tags=tuple(wanted)))
+    return filter_selector(EventFilter(tags=tuple(wanted["all"]), tags_match="all"))
 
 
-def _filtered(selection: EventFilter, routes: tuple[tuple[str, str], ...]) -> Selector:
+def filter_selector(selection: EventFilter) -> Selector:
+    """Return the selector of the events that match `selection`, whatever their time."""
     selected = compile_filter(selection)
     if selection.tags or selection.query:
 
@@ -161,7 +174,7 @@ def _filtered(selection: EventFilter, routes: tuple[tuple[str, str], ...]) -> Se
         def matches(row: Row) -> bool:
             return selected(row[STREAM_ID], row[EVENT_TYPE], ())
 
-    return Selector(matches, None, selection, None, routes)
+    return Selector(matches, None, selection, None, routes_of(selection)[0])
 
 
 def _payload(test: _Test, decode: Callable[[bytes, str | None], Any]) -> Selector:

@@ -26,9 +26,7 @@ def link(
     """Return an event's chain value: the SHA-256 of the previous value and all stored fields of the event."""
     # Without `occurred_us`, the hash must match those stored before that field existed.
     fields = (row, own_id, reading_us) if occurred_us is None else (row, own_id, reading_us, occurred_us)
-    digest = sha256(previous)
-    digest.update(_encode(fields))
-    return digest.digest()
+    return sha256(previous + _encode(fields)).digest()
 
 
 def stream_digest(name: str, version: int, visible_from: int, tombstoned: bool, chain: bytes) -> bytes:  # noqa: FBT001 - a column

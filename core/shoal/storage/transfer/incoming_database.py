@@ -89,8 +89,7 @@ class Incoming:
         self._insert(table, rows)
 
     def _check(self, table: str, rows: Sequence[Any]) -> None:
-        width = self._columns[table]
-        if any(not isinstance(row, list | tuple) or len(row) != width for row in rows):
+        if {*map(type, rows)} - {list, tuple} or {*map(len, rows)} - {self._columns[table]}:
             raise refused(f"a row of table {table!r} has the wrong number of columns")
 
     def _insert(self, table: str, rows: Sequence[Any]) -> None:

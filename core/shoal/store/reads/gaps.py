@@ -112,7 +112,7 @@ class GapWatch:
     def __init__(self, accepted: int | None) -> None:
         self.accepted = accepted
         self.checked = (0, 0)
-        """The position beyond which the last check has found no gap, and the store's `removals` at that time."""
+        """The position beyond which the first check since the last removal found no gap, and the `removals` then."""
 
     async def check(
         self, context: StoreContext, selection: EventFilter, after: int, stream_id: str | None
@@ -130,4 +130,5 @@ class GapWatch:
         # import can bring a gap without a removal.
         if self.accepted != 0:
             self.accepted = now
-        self.checked = (after, now)
+        if now != self.checked[1]:
+            self.checked = (after, now)

@@ -9,8 +9,6 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-
 from msgspec.structs import replace
 
 from shoal.model.machine.sizes import row_bytes
@@ -19,7 +17,6 @@ from shoal.store.common.pages import take
 from shoal.store.common.ports import Bounds
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.gaps import removals, removed_after
-from shoal.store.reads.stream_reads import TAIL_BYTES, TAIL_PAGE
 from shoal.store.state.memory import StoreMemory
 from shoal.types import Event, EventFilter, EventsPage
 
@@ -105,23 +102,6 @@ async def read_backward(
         page = page + readable(stored)
     rows = _still_readable(memory, page, deletes)
     return EventsPage([Event.of_row(row) for row in rows], head, reached)
-
-
-async def tail_all(
-    context: StoreContext, selection: EventFilter, at: int
-) -> AsyncIterator[tuple[list[Event], int | None]]:
-    """Yield the selected events after position `at`, page by page and without end, as (events, head).
-
-    `head` is None while more pages remain. Once the read has caught up, `head` is the store's last position, and the
-    caller must wait for new events before continuing.
-    """
-    limits = context.limits
-    count = min(TAIL_PAGE, limits.page_events)
-    page_bytes = min(TAIL_BYTES, limits.page_bytes)
-    while True:
-        page = await read_forward(context, selection, at, count, page_bytes, until_damage=True)
-        at = max(at, page.next)
-        yield page.events, max(at, page.head) if at >= page.head else None
 
 
 def _still_readable(memory: StoreMemory, rows: list[Row], deletes: int) -> list[Row]:

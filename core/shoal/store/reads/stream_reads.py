@@ -4,9 +4,6 @@ A stream's `Head` has its first readable version (`visible_from`) and its last o
 wanted versions, `low` to `high`, and divides them at `edge`. Versions up to that one come from SQLite, and later ones
 from the *tail* in memory. The rows of the tail are taken before the query is awaited, because a commit may drop them
 from memory meanwhile. A read is repeated if some of its versions are removed during the query (`_at_one_moment`).
-
-`tail_stream` uses both words in another sense: it follows a stream without end, and its `head` is the store's last
-position.
 """
 
 # `Head.begins_at` is the first readable version if the stream's oldest events were removed, and otherwise None. With
@@ -17,18 +14,15 @@ position.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from functools import partial
+from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeVar
 
 from shoal.accel.filter import filter_by_wildcard
-from shoal.errors import StreamNotFound
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.machine.head import Head, require_live
 from shoal.model.machine.sizes import row_bytes
-from shoal.model.reads.query import Matches
 from shoal.model.rows import VERSION, Row
-from shoal.model.time.timestamps import ALWAYS, Span, happened
+from shoal.model.time.timestamps import Span, happened
 from shoal.store.common.pages import take
 from shoal.store.common.ports import Bounds
 from shoal.store.pipeline.context import StoreContext
@@ -38,8 +32,6 @@ from shoal.types import MAX_VERSION, Event, StreamPage
 T = TypeVar("T")
 PAYLOADS_PAGE = 1_000
 """How many payloads an aggregation reads at once. Processing them blocks the event loop for about a millisecond."""
-TAIL_PAGE = 500
-TAIL_BYTES = 256 * 1024
 """The size limit for one page of `Streams.tail`. It is small because a node may serve hundreds of such calls."""
 
 
@@ -222,42 +214,6 @@ async def find_head(context: StoreContext, stream_id: str) -> Head | None:
     memory.cache_head_from_read(stream_id, stored_head, times_trimmed)
     # Read `context.memory` again, because the store may have been dropped and recreated during the query.
     return context.memory.heads.get(stream_id, stored_head)
-
-
-async def tail_stream(
-    context: StoreContext, stream_id: str, at: int, when: Span, matches: Matches | None
-) -> AsyncIterator[tuple[list[Event], int | None]]:
-    """Yield pages of a stream's events after position `at`, without end, as (events, head).
-
-    `head` is None while more pages remain. Once the read has caught up, `head` is the store's last position, and the
-    caller must wait for new events before continuing.
-    """
-    # This is None if SQLite does not know the stream yet, which is then read from its beginning.
-    version = await context.reader.run(context.queries.version_after, stream_id, at)
-    count = min(TAIL_PAGE, context.limits.page_events)
-    page_bytes = min(TAIL_BYTES, context.limits.page_bytes)
-    read = read_page if when == ALWAYS else partial(read_page_within, when=when)
-    while True:
-        head = context.memory.state.position
-        try:
-            page = await read(
-                context, stream_id, version, count, page_bytes, backward=False, until_damage=True
-            )
-        # Keep waiting, because the stream may be created later. A hard delete raises StreamTombstoned instead, which
-        # ends this generator.
-        except StreamNotFound:
-            yield [], head
-            continue
-        # Filter in place, so that no second list keeps the events alive after the caller clears this list. The
-        # placeholder of a lost event always passes, because that event might have matched.
-        page.events[:] = [
-            event
-            for event in page.events
-            if event.position > at
-            and (matches is None or event.lost or matches(stream_id, event.event_type, event.tags))
-        ]
-        version = max(version or 0, page.version + 1) if page.next is None else page.next
-        yield page.events, head if page.next is None else None
 
 
 def _last_stored(memory: StoreMemory, stream_id: str, head: Head) -> int:

@@ -23,10 +23,10 @@ from shoal.model.machine.commands import Definition
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
 from shoal.store.pipeline.context import StoreContext
+from shoal.store.state.wakeup_index import WakeupIndex
 from shoal.store.subscriptions.ack_writer import AckWriter
 from shoal.store.subscriptions.parked import ParkedTable
 from shoal.store.subscriptions.source import AHEAD_BYTES, EventCursor
-from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.types import Delivered
 
 if TYPE_CHECKING:

@@ -30,10 +30,10 @@ from shoal.model.machine.subscriptions import (
 from shoal.model.rows import EPOCH_US, POSITION, STREAM_ID, Row
 from shoal.store.common.copying import copying
 from shoal.store.pipeline.context import StoreContext
+from shoal.store.state.wakeup_index import WakeupIndex
 from shoal.store.subscriptions.ack_writer import COMMAND_BYTES, POSITION_BYTES
 from shoal.store.subscriptions.batches import CHECKPOINT_LAG_POSITIONS
 from shoal.store.subscriptions.source import EventCursor
-from shoal.store.subscriptions.wakeup_index import WakeupIndex
 
 REPLAY_BYTES: Final = 1024 * 1024
 

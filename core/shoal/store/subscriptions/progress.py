@@ -27,12 +27,12 @@ from shoal.model.machine.subscriptions import (
 )
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.retention_holds import is_stalled
+from shoal.store.state.wakeup_index import WakeupIndex
 from shoal.store.subscriptions.findings import MaySee, RecentLosses, Retries, find_parked
 from shoal.store.subscriptions.lag import Lag
 from shoal.store.subscriptions.projection_progress import ProjectionProgress
 from shoal.store.subscriptions.requests import require_same, state_of
 from shoal.store.subscriptions.stalls import Stalls
-from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.types import MAX_VERSION, SubscriptionStats
 
 if TYPE_CHECKING:

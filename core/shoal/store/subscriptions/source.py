@@ -23,7 +23,7 @@ from shoal.model.machine.sizes import row_bytes
 from shoal.model.rows import POSITION, VERSION, Row
 from shoal.store.common.ports import Bounds, Queries
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.subscriptions.wakeup_index import WakeupIndex
+from shoal.store.state.wakeup_index import WakeupIndex
 
 AHEAD_ROWS = 64
 """The minimum number of rows to read ahead, so that pulling single events does not cause a read for each event."""

@@ -13,8 +13,8 @@ import pytest
 from shoal.errors import NoLeader
 from shoal.model.machine.commands import Definition
 from shoal.model.machine.subscriptions import SubscriptionState
+from shoal.store.state.wakeup_index import WakeupIndex
 from shoal.store.subscriptions.dispatcher import Dispatcher
-from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.types import SubscriptionOptions
 from tests.support.simulation.sim_loop import SimLoop, SimProcess
 

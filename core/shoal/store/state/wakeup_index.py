@@ -1,6 +1,6 @@
-"""Finds the waiting subscriptions that a new row may match.
+"""Finds the waiting subscriptions and tails that a new row may match.
 
-The lookup is by stream, type and tags, so subscriptions that wait for other events do not slow down an append.
+The lookup is by stream, type and tags, so those that wait for other events do not slow down an append.
 """
 
 from __future__ import annotations
@@ -9,11 +9,9 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Final, Protocol
 
 from shoal.base.wildcard import compile_wildcard
+from shoal.model.delivery.selectors import Routes
 from shoal.model.machine.stored_ids import decode_tags
 from shoal.model.rows import EVENT_TYPE, STREAM_ID, TAGS, Row
-
-Routes = Sequence[tuple[str, str]]
-"""The (kind, key) pairs that select rows for a listener, such as ("stream", id), ("tag", name) or ("any", "")."""
 
 
 class Listener(Protocol):
@@ -108,6 +106,10 @@ class WakeupIndex:
                 self._lengths[len(key)] -= 1
                 if not self._lengths[len(key)]:
                     del self._lengths[len(key)]
+
+    def listeners_on(self, routes: Routes) -> int:
+        """Return how many listeners these routes have, added up."""
+        return sum(len(self._listeners[kind].get(key, ())) for kind, key in routes)
 
     def appended(self, rows: Sequence[Row]) -> None:
         """Notify each listener that is waiting for events of the kind found in these new rows."""

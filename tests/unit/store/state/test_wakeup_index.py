@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from shoal.base.wildcard import compile_wildcard
-from shoal.store.subscriptions import wakeup_index as patterns_module
-from shoal.store.subscriptions.wakeup_index import WakeupIndex
+from shoal.store.state import wakeup_index as patterns_module
+from shoal.store.state.wakeup_index import WakeupIndex
 
 
 class Listener:
