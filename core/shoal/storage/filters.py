@@ -1,16 +1,19 @@
 """Translates a read's filter to SQL.
 
-A filter becomes one or more *branches*. Each branch is a statement that scans a single index range, however large the
-store is. The SQL fragments refer to an event as `e`, its stream as `s` and its type as `t`.
+The types and tags of a filter become *branches*. Each branch selects positions from a single range of an index, however
+large the store is. A statement merges its branches as it goes, so it reads no more of each than its page needs. The SQL
+fragments refer to an event as `e`, its stream as `s` and its type as `t`.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from operator import itemgetter
 from typing import Any, Final
 
 import apsw
+import msgspec
 
 from shoal.model.reads.query import (
     BOARD_READINGS,
@@ -33,15 +36,20 @@ from shoal.types import EventFilter, QueryItem
 
 READABLE = "e.version >= s.visible_from AND s.tombstoned = 0"
 JOINS = "JOIN stream s ON s.id = e.stream JOIN type t ON t.id = e.type"
-EVERYTHING = f"event e {JOINS} WHERE 1"
 _FIELDS = (
     "e.version, e.position, e.event_id, t.name, e.epoch_us, e.data, e.content_type, "
     f"e.metadata, e.metadata_type, e.tags, {CLOCK_US}"
 )
 _JOINED_TAGS = 8
+MERGED_BRANCHES = 128
+"""How many branches one statement merges. SQLite allows 500, but apsw caches only statements of up to 16 kB."""
 
-Branch = tuple[str, tuple[Any, ...]]
-"""The SQL that follows FROM, and its arguments. It ends in a WHERE clause, which `select` extends with AND."""
+Sql = tuple[str, tuple[Any, ...]]
+"""A piece of SQL, and its arguments."""
+Branches = Sequence[Sql]
+"""Statements that select `a.position`, and end in a WHERE clause. Without any, a read scans all events."""
+_Numbers = Mapping[str, tuple[int, int]]
+"""The id and the number of events of each type or tag."""
 
 
 def in_order(bounds: Bounds) -> str:
@@ -67,100 +75,110 @@ def happened_in(connection: apsw.Connection, span: Span | None) -> tuple[str, tu
     return f" AND {happened_at(connection)} BETWEEN ? AND ?", span
 
 
-def all_branches(connection: apsw.Connection, selection: EventFilter) -> list[Branch]:
-    """Return the distinct index scans that together find the events of `selection`.
+def all_branches(connection: apsw.Connection, selection: EventFilter) -> list[Branches]:
+    """Return the branches that together find the events of `selection`, in groups that fit into one statement.
 
-    If `selection` matches all events, return one full scan.
+    The list is empty if no event can match.
     """
     items = items_of(selection)
     if items is None:
-        return [(EVERYTHING, ())]
-    return list(dict.fromkeys(branch for item in items for branch in _branches(connection, item)))
+        return [()]
+    types = _numbers(connection, "type", {name for item in items for name in item.types})
+    tags = _numbers(connection, "tag", {name for item in items for name in item.tags})
+    branches = [*dict.fromkeys(branch for item in items for branch in _branches(item, types, tags))]
+    return [branches[at : at + MERGED_BRANCHES] for at in range(0, len(branches), MERGED_BRANCHES)]
 
 
-def _branches(connection: apsw.Connection, item: QueryItem) -> list[Branch]:
-    """Return the FROM clauses, with their arguments, that find the events matching `item`.
+def _branches(item: QueryItem, known_types: _Numbers, known_tags: _Numbers) -> list[Sql]:
+    """Return the branches that find the events matching `item`.
 
-    There are two query plans: a single clause that scans the item's rarest tag, or one clause per event type. The plan
+    There are two query plans: a single branch that scans the item's rarest tag, or one branch per event type. The plan
     that scans fewer events is chosen.
     """
-    types = _numbers(connection, "type", item.types)
-    tags = _numbers(connection, "tag", item.tags)
+    types = [known_types[name] for name in dict.fromkeys(item.types) if name in known_types]
     # Nothing can match if the store lacks one of the tags, or all of the types.
-    if len(tags) < len(set(item.tags)) or (item.types and not types):
+    if any(name not in known_tags for name in item.tags) or (item.types and not types):
         return []
-    # Each pair is (id, event count), so the rarest tag comes first. The table `tagged` has a row for each tag of each
-    # event, and the scan of the rarest tag calls it `a`.
-    tags.sort(key=lambda numbered: numbered[1])
+    tags = sorted((known_tags[name] for name in dict.fromkeys(item.tags)), key=itemgetter(1))
     if tags and (not types or tags[0][1] <= sum(events for _, events in types)):
-        joins, where, arguments = _having_tags("a", [tag for tag, _ in tags[1:]])
-        sql = f"tagged a JOIN event e ON e.position = a.position{joins} {JOINS} WHERE a.tag = ?{where}"
-        # In the SQL, the scanned tag comes after the joined tags and before the counted ones.
-        arguments = (*arguments[:_JOINED_TAGS], tags[0][0], *arguments[_JOINED_TAGS:])
+        # The table `tagged` has a row for each tag of each event.
+        sql, arguments = _having_tags("tagged a", [tag for tag, _ in tags[1:]], "a.tag = ?")
+        arguments += (tags[0][0],)
         if types:
-            sql += f" AND e.type IN ({_marks(types)})"
+            sql += f" AND (SELECT type FROM event WHERE position = a.position) IN ({_marks(types)})"  # noqa: S608 - constants
             arguments += tuple(number for number, _ in types)
         return [(sql, arguments)]
-    joins, where, arguments = _having_tags("e", [tag for tag, _ in tags])
-    sql = f"event e INDEXED BY event_by_type{joins} {JOINS} WHERE e.type = ?{where}"
-    return [(sql, (*arguments[:_JOINED_TAGS], number, *arguments[_JOINED_TAGS:])) for number, _ in types]
+    sql, arguments = _having_tags("event a INDEXED BY event_by_type", [tag for tag, _ in tags], "a.type = ?")
+    return [(sql, (*arguments, number)) for number, _ in types]
 
 
-def _having_tags(driver: str, tags: Sequence[int]) -> tuple[str, str, tuple[int, ...]]:
-    """Return (joins, condition, arguments): the SQL that limits a query to events with all of `tags`.
+def _having_tags(table: str, tags: Sequence[int], condition: str) -> Sql:
+    """Select the positions in `table` whose events have all of `tags`. The caller adds the arguments of `condition`.
 
     SQLite joins at most 64 tables, so only the rarest tags get a join each. A counting subquery checks the rest.
     """
-    # `driver` is the alias of the table that the query scans, which supplies the positions to check.
-    joined = tags[:_JOINED_TAGS]
     counted = tags[_JOINED_TAGS:]
     joins = "".join(
-        f" JOIN tagged b{i} ON b{i}.tag = ? AND b{i}.position = {driver}.position" for i in range(len(joined))
+        f" CROSS JOIN tagged b{i} ON b{i}.tag = ? AND b{i}.position = a.position"
+        for i in range(len(tags) - len(counted))
     )
-    where = ""
     if counted:
-        where = (
-            f" AND (SELECT count(*) FROM tagged c WHERE c.tag IN ({_marks(counted)}) "  # noqa: S608 - constants
-            f"AND c.position = {driver}.position) = {len(counted)}"
+        condition = (
+            f"(SELECT count(*) FROM tagged c WHERE c.tag IN ({_marks(counted)}) "  # noqa: S608 - constants
+            f"AND c.position = a.position) = {len(counted)} AND {condition}"
         )
-    return joins, where, (*joined, *counted)
+    return f"SELECT a.position FROM {table}{joins} WHERE {condition}", tuple(tags)  # noqa: S608 - constants
 
 
 def _marks(values: Sequence[object]) -> str:
     return ",".join("?" * len(values))
 
 
-def _numbers(connection: apsw.Connection, table: str, names: Sequence[str]) -> list[tuple[int, int]]:
-    """Look up event types or tags by name in `table`. Return (id, event count) for each name that is found."""
-    found: list[tuple[int, int]] = []
-    for name in dict.fromkeys(names):
-        row = connection.execute(f"SELECT id, events FROM {table} WHERE name=?", (name,)).fetchone()  # noqa: S608
-        if row is not None:
-            number, events = row
-            found.append((number, events))
-    return found
+def _numbers(connection: apsw.Connection, table: str, names: Collection[str]) -> _Numbers:
+    """Look up event types or tags by name in `table`. Leave out the names that it lacks."""
+    if not names:
+        return {}
+    # One row of JSON is quicker than many rows, because each step of a statement releases the interpreter's lock.
+    found = connection.execute(
+        f"SELECT json_group_object(n.name, json_array(n.id, n.events)) FROM {table} n "  # noqa: S608 - constants
+        "WHERE n.name IN (SELECT value FROM json_each(?))",
+        (json.dumps([*names]),),
+    ).get
+    return msgspec.json.decode(found, type=dict[str, tuple[int, int]])
 
 
 def select(
     connection: apsw.Connection,
     columns: str,
-    source: str,
-    arguments: tuple[Any, ...],
+    branches: Branches,
     selection: EventFilter,
     bounds: Bounds,
     listed: Sequence[int] | None = None,
-) -> tuple[str, tuple[Any, ...]]:
-    """Build the SELECT statement for one index scan, limited to readable events within the position bounds.
+    also: Sql = ("", ()),
+) -> Sql:
+    """Build the statement that selects the readable events of some branches, within the bounds and in their order.
 
-    If positions are `listed`, only those are looked up.
+    If positions are `listed`, only those are looked up. `also` is a further condition, which begins with AND.
     """
-    scanned_column = "a.position" if source.startswith("tagged") else "e.position"
-    extra: tuple[Any, ...] = (bounds.low, bounds.high)
+    ends: tuple[Any, ...] = (bounds.low, bounds.high)
     within = "BETWEEN ? AND ?"
     if listed is not None:
         within = "IN (SELECT value FROM json_each(?) WHERE value BETWEEN ? AND ?)"
-        extra = (json.dumps(listed), *extra)
-    sql = f"SELECT {columns} FROM {source} AND {scanned_column} {within} AND {READABLE}"  # noqa: S608
+        ends = (json.dumps(listed), *ends)
+    order = in_order(bounds)
+    if branches:
+        # With ORDER BY, SQLite merges the parts of a UNION row by row. It keeps a subquery's order only with a LIMIT.
+        merged = " UNION ".join(f"{sql} AND a.position {within}" for sql, _ in branches)
+        source = (
+            f"({merged} ORDER BY 1 {order} LIMIT -1) m CROSS JOIN event e ON e.position = m.position "
+            "CROSS JOIN stream s ON s.id = e.stream CROSS JOIN type t ON t.id = e.type WHERE"
+        )
+        extra = tuple(each for _, arguments in branches for each in (*arguments, *ends))
+    else:
+        source = f"event e {JOINS} WHERE e.position {within} AND"
+        extra = ends
+    sql = f"SELECT {columns} FROM {source} {READABLE}{also[0]}"  # noqa: S608 - constants
+    extra += also[1]
     if not selection.system:
         sql += " AND substr(s.name, 1, 1) <> '$'"
     if selection.stream_pattern is not None:
@@ -176,9 +194,8 @@ def select(
         sql += f" AND NOT (t.name IN ({_marks(BOARD_READINGS)}) AND s.name GLOB ?)"
         extra += (*BOARD_READINGS, BOARD_STREAMS)
     when, times = happened_in(connection, span_of(selection))
-    sql = sql + when
-    extra = extra + times
-    return f"{sql} ORDER BY {scanned_column} {in_order(bounds)} LIMIT ?", (*arguments, *extra, bounds.limit)
+    scanned = "m" if branches else "e"
+    return f"{sql}{when} ORDER BY {scanned}.position {order} LIMIT ?", (*extra, *times, bounds.limit)
 
 
 @reads(about_stream)

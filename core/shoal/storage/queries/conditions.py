@@ -15,7 +15,7 @@ from shoal.storage.extents import (
     reads,
 )
 from shoal.storage.filters import (
-    Branch,
+    Branches,
     all_branches,
     select,
 )
@@ -55,14 +55,14 @@ def first_match(
     if lost is not None:
         high = lost[POSITION] - 1
     # A *branch* is the SQL for one scan of an index, such as that for one type. Together they find all matches.
-    branches = all_branches(connection, selection)
+    groups = all_branches(connection, selection)
     # The ranges grow, so that an early match in one branch spares the others a search of the whole store.
     start = low
     width = FIRST_RANGE
     while start <= high:
         # SQLite takes a limit of -1 rows for no limit.
         bounds = Bounds(start, min(high, start + width - 1), "forward", -1, 0)
-        found = _first_in(connection, branches, selection, bounds, hidden)
+        found = _first_in(connection, groups, selection, bounds, hidden)
         if found is not None:
             return found
         start += width
@@ -93,17 +93,17 @@ def removed_match(
 
 def _first_in(
     connection: apsw.Connection,
-    branches: Iterable[Branch],
+    groups: Iterable[Branches],
     selection: EventFilter,
     bounds: Bounds,
     hidden: Mapping[str, int],
 ) -> Hit | None:
     best: Hit | None = None
-    for sql, arguments in branches:
+    for branches in groups:
         if bounds.high < bounds.low:
             break
         rows = connection.execute(
-            *select(connection, "e.position, s.name, e.version", sql, arguments, selection, bounds)
+            *select(connection, "e.position, s.name, e.version", branches, selection, bounds)
         )
         best = next(
             (Hit(at, name, version) for at, name, version in rows if version >= hidden.get(name, 0)), best

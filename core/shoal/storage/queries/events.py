@@ -33,6 +33,7 @@ from shoal.storage.extents import (
 from shoal.storage.filters import (
     JOINS,
     READABLE,
+    Sql,
     all_branches,
     fields,
     page_of,
@@ -44,7 +45,7 @@ from shoal.storage.queries.placeholders import (
     merged,
     placeholders,
 )
-from shoal.storage.queries.places import Places, places_of
+from shoal.storage.queries.places import Places, first_rows, places_of
 from shoal.storage.tables.time_index import CLOCK_US, read_within
 from shoal.store.common.pages import take
 from shoal.store.common.ports import Bounds
@@ -124,23 +125,19 @@ def _page_from_range(
     # filter on types or tags, and `scope_of` has the patterns of streams to which the caller's token is limited.
     if listed is None and items_of(selection) is None:
         if selection.stream_pattern is not None or scope_of(selection):
-            bounds = bounds.first(SCAN_ROWS)
+            bounds = first_rows(connection, bounds, SCAN_ROWS)
     elif listed is None and scope_of(selection):
-        bounds = bounds.first(SCOPED_POSITIONS)
-    branches = all_branches(connection, selection)
-    if len(branches) == 1:
-        sql, arguments = branches[0]
-        rows = connection.execute(
-            *select(connection, f"s.name, {fields(connection)}", sql, arguments, selection, bounds, listed)
+        bounds = first_rows(connection, bounds, SCOPED_POSITIONS)
+    groups = all_branches(connection, selection)
+    if len(groups) == 1:
+        columns = f"s.name, {fields(connection)}"
+        return page_of(
+            connection.execute(*select(connection, columns, groups[0], selection, bounds, listed)), bounds
         )
-        return page_of(rows, bounds)
-    # Each type or tag has its own range of an index. Merge their positions first, so that only one page is read.
-    positions: set[int] = set()
-    for sql, arguments in branches:
-        found = connection.execute(
-            *select(connection, "e.position", sql, arguments, selection, bounds, listed)
-        )
-        positions.update(position for (position,) in found)
+    # Merge the positions of the statements first, so that only one page of events is read.
+    positions = _positions(
+        connection, [select(connection, "e.position", each, selection, bounds, listed) for each in groups]
+    )
     chosen = sorted(positions, reverse=bounds.direction == "backward")[: bounds.limit]
     rows = connection.execute(
         f"SELECT s.name, {fields(connection)} FROM json_each(?) j JOIN event e ON e.position = j.value {JOINS} "  # noqa: S608 - constants
@@ -148,6 +145,15 @@ def _page_from_range(
         (json.dumps(chosen),),
     )
     return page_of(rows, bounds)
+
+
+def _positions(connection: apsw.Connection, statements: Iterable[Sql]) -> set[int]:
+    """Return the positions that any of the statements selects."""
+    found: set[int] = set()
+    for sql, arguments in statements:
+        listed = connection.execute(f"SELECT json_group_array(position) FROM ({sql})", arguments).get  # noqa: S608 - constants
+        found.update(json.loads(listed))
+    return found
 
 
 @reads(lambda found, *_: Extent(rows=found[0] if found else ()))
@@ -182,10 +188,8 @@ def matching_positions(
     if (stream_id := selector.stream_id) is None:
         deleted = (json.dumps(hidden),) * 2
         statements = [
-            select(
-                connection, "e.position", sql + _NOT_HIDDEN, arguments + deleted, selector.selection, bounds
-            )
-            for sql, arguments in all_branches(connection, selector.selection)
+            select(connection, "e.position", each, selector.selection, bounds, also=(_NOT_HIDDEN, deleted))
+            for each in all_branches(connection, selector.selection)
         ]
     else:
         sql = (
@@ -195,10 +199,7 @@ def matching_positions(
         # A stream is indexed by version, so the lower bound is translated into one. The upper bound is applied last.
         first = max(version_after(connection, stream_id, bounds.low - 1) or 0, hidden.get(stream_id, 0))
         statements = [(sql, (stream_id, first, bounds.limit))]
-    found: set[int] = set()
-    for sql, arguments in statements:
-        listed = connection.execute(f"SELECT json_group_array(position) FROM ({sql})", arguments).get  # noqa: S608 - constants
-        found.update(json.loads(listed))
+    found = _positions(connection, statements)
     # A lost event could have had any type or tags, so its placeholder is added. The query of a single stream filters by
     # neither, and has found that stream's placeholders already.
     if stream_id is None:

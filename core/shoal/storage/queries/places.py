@@ -10,18 +10,17 @@ A read by position would otherwise scan the events of all other streams, and the
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 import apsw
 
-from shoal.model.reads.query import scope_of
+from shoal.model.reads.query import scope_of, scoped
 from shoal.storage.extents import (
     no_payloads,
     reads,
 )
-from shoal.storage.filters import glob
+from shoal.storage.filters import glob, in_order, literal_start, select
 from shoal.storage.queries.placeholders import has_placeholders
 from shoal.store.common.ports import Bounds
 from shoal.types import MAX_VERSION, EventFilter
@@ -31,10 +30,16 @@ LEAST_POSITIONS = 1_024
 MOST_STREAMS: Final = 1_000
 MOST_NAMES: Final = 20_000
 """The lookup is given up if more than `MOST_STREAMS` match, or if it would compare more than `MOST_NAMES` names."""
+FEW_STREAMS: Final = 32
+"""Looking up so many streams costs less than a small page. More are looked up only if their events are rare."""
+COMMON_EVENTS: Final = 8
+"""The wanted events are common if `LEAST_POSITIONS` rows have so many."""
+SAMPLED_ROWS: Final = 16
 LISTED_EVENTS = 2_000
 """For how many events of the smallest streams the positions are listed one by one."""
 _NAMES: Final = "stream s WHERE s.name >= :start AND s.name < :start || x'ff'"
 """The streams whose names begin with `:start`. The byte 0xFF is higher than any byte of UTF-8."""
+_MATCHING: Final = "AND s.name GLOB :pattern AND s.name GLOB :wanted"
 _POSITION: Final = "(SELECT position FROM event WHERE stream = s.id AND version = {})"
 
 
@@ -97,6 +102,38 @@ def next_position(connection: apsw.Connection, low: int) -> int:
         return low
 
 
+def first_rows(connection: apsw.Connection, bounds: Bounds, count: int) -> Bounds:
+    """Narrow `bounds` to their first `count` positions, or to about `count` rows where most positions have none."""
+    near = bounds.first(count)
+    if near == bounds or _distance(connection, bounds, SAMPLED_ROWS) <= 4 * SAMPLED_ROWS:
+        return near
+    # Whole multiples of `count` keep a page's end from showing a limited token where other streams have an event.
+    return bounds.first(-(-_distance(connection, bounds, count) // count) * count)
+
+
+def _distance(connection: apsw.Connection, bounds: Bounds, rows: int) -> int:
+    """Return how many of the first positions of `bounds` are needed to have so many rows, or else all of them."""
+    try:
+        last: int | None = connection.execute(
+            f"SELECT position FROM event WHERE position BETWEEN ? AND ? ORDER BY position {in_order(bounds)} "  # noqa: S608 - constants
+            "LIMIT 1 OFFSET ?",
+            (bounds.low, bounds.high, rows - 1),
+        ).get
+    except apsw.CorruptError:  # the read that needs these rows reports the damage
+        return rows
+    part = bounds if last is None else bounds.through(last)
+    return part.high - part.low + 1
+
+
+def _are_common(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> bool:
+    """Whether the wanted streams have many of the first events within `bounds`, whatever their types and tags."""
+    streams = EventFilter(stream_pattern=selection.stream_pattern, system=selection.system)
+    near = first_rows(connection, bounds, LEAST_POSITIONS)._replace(limit=COMMON_EVENTS)
+    sql, arguments = select(connection, "1", (), scoped(streams, scope_of(selection)), near)
+    found: int = connection.execute(f"SELECT count(*) FROM ({sql})", arguments).get  # noqa: S608 - constants
+    return found == COMMON_EVENTS
+
+
 def _streams(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> list[_Stream] | None:
     """Return the matching streams whose events overlap `bounds`, or None if a scan is the better way."""
     execute = connection.execute
@@ -107,21 +144,35 @@ def _streams(connection: apsw.Connection, selection: EventFilter, bounds: Bounds
     # If all streams are wanted, only deleted rows are worth skipping. `reclaim` lists the streams that have some.
     if not scope and wanted == "*" and not execute("SELECT 1 FROM reclaim LIMIT 1").get:
         return None
+    # A matching name begins with the text before the first wildcard of each pattern. The longer of the two texts gives
+    # the narrower range in the index of names.
+    searches: list[dict[str, Any]] = [
+        {
+            "start": max(literal_start(pattern), literal_start(wanted), key=len),
+            "pattern": glob(pattern),
+            "wanted": glob(wanted),
+        }
+        for pattern in scope or (wanted,)
+    ]
+
+    def has_more(count: int) -> bool:
+        # The names outside a scope must not influence where a page ends.
+        sql = f"SELECT 1 FROM {_NAMES} {_MATCHING if scope else ''} LIMIT 1 OFFSET {count}"  # noqa: S608 - constants
+        return any(execute(sql, each).get for each in searches)
+
+    if has_more(FEW_STREAMS) and (
+        _are_common(connection, selection, bounds) or (not scope and has_more(MOST_NAMES))
+    ):
+        return None
     found: set[_Stream] = set()
-    for pattern in scope or (wanted,):
-        # A matching name begins with the text before the first wildcard of each pattern. The longer of the two texts
-        # gives the narrower range in the index of names.
-        start = max((re.split(r"[*?]", each)[0] for each in (pattern, wanted)), key=len)
-        too_many = f"SELECT 1 FROM {_NAMES} LIMIT 1 OFFSET {MOST_NAMES}"  # noqa: S608 - constants
-        if not scope and execute(too_many, {"start": start}).get:
-            return None
+    for search in searches:
         # The query returns one JSON array, in which each item has the fields of `_Stream`.
         rows: Any = execute(
             "SELECT json_group_array(json(item)) FROM (SELECT json_array(s.version + 1 - s.visible_from, s.id, "  # noqa: S608 - constants
             f"s.visible_from, {_POSITION.format('s.visible_from')}, {_POSITION.format('s.version')}) AS item "
-            f"FROM {_NAMES} AND s.name GLOB :pattern AND s.name GLOB :wanted AND s.version >= s.visible_from "
+            f"FROM {_NAMES} {_MATCHING} AND s.version >= s.visible_from "
             f"AND NOT s.tombstoned AND (:system OR substr(s.name, 1, 1) <> '$') LIMIT {MOST_STREAMS + 1})",
-            {"start": start, "pattern": glob(pattern), "wanted": glob(wanted), "system": selection.system},
+            search | {"system": selection.system},
         ).get
         found.update(map(_Stream._make, json.loads(rows)))
         if len(found) > MOST_STREAMS:

@@ -156,9 +156,17 @@ def may_have_snapshot(connection: apsw.Connection, stream_id: str) -> bool:
 def last_beyond(
     connection: apsw.Connection, policy: RetentionPolicy, before_us: int | None, most: int
 ) -> list[str]:
-    """Return the streams whose last event alone is too old or too large. At most `most` streams are examined."""
+    """Return the streams whose last event alone is too old or too large. Only the `most` oldest are examined.
+
+    They are chosen among ten times as many names.
+    """
+    if before_us is None and policy.max_bytes is None:
+        return []
     sql = f"""
-        SELECT s.name FROM (SELECT * FROM stream WHERE name >= :start AND name < :start || x'ff' LIMIT :most) s
+        SELECT s.name FROM (
+            SELECT id FROM (SELECT id FROM stream WHERE name >= :start AND name < :start || x'ff' LIMIT 10 * :most)
+            ORDER BY id LIMIT :most
+        ) oldest CROSS JOIN stream s ON s.id = oldest.id
         CROSS JOIN event e ON e.stream = s.id AND e.version = s.version
         WHERE s.version >= s.visible_from AND {MATCHES_PATTERN}
             AND ({happened_at(connection)} < :before OR octet_length(e.data) > :bytes)

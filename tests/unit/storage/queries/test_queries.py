@@ -116,8 +116,9 @@ def test_every_query_is_an_index_range(connection, name, direction):
     QUERIES[name](explained, direction)
     assert explained.plans
     for step in explained.plans:
-        assert "TEMP B-TREE" not in step or name in {"query", "types", "any tag"}, step
-        if step.startswith("SCAN"):
+        assert "TEMP B-TREE" not in step, step
+        # A co-routine passes each row on as it finds it, and has steps of its own.
+        if step.startswith("SCAN") and step.replace("SCAN", "CO-ROUTINE") not in explained.plans:
             # Allow scans of a short in-memory list, such as the requested positions or the clock corrections.
             is_short = " VIRTUAL TABLE" in step or "CONSTANT ROW" in step
             assert is_short or (name in WALKS_ITS_INDEX_IN_ORDER and "USING INDEX" in step), step
@@ -128,7 +129,7 @@ def test_the_positions_of_a_union_come_from_the_index_without_a_sort(connection)
     explained = Explained(connection)
     queries.event_rows(explained, selection(types=("x", "y")), bounds())
     fetch = explained.plans.index("SEARCH e USING INTEGER PRIMARY KEY (rowid=?)")
-    assert sum("USING INDEX event_by_type" in step for step in explained.plans[:fetch]) == 2
+    assert sum("USING COVERING INDEX event_by_type" in step for step in explained.plans[:fetch]) == 2
     assert [step for step in explained.plans[:fetch] if "TEMP B-TREE" in step] == []
 
 
@@ -177,12 +178,14 @@ filters = st.builds(
     st.sampled_from(["forward", "backward"]),
     st.integers(1, 30),
     st.sampled_from([None, 0, 30, 100, 1_000]),
+    st.sampled_from([1, 2, 128]),
 )
 def test_the_selected_events_are_those_that_match_the_filter(
-    connection, chosen, low, width, direction, limit, listed
+    connection, chosen, low, width, direction, limit, listed, merged
 ):
     at = Bounds(low, min(low + width, EVENTS), direction, limit, 1 << 20)
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("shoal.storage.filters.MERGED_BRANCHES", merged)
         if listed is not None:
             patch.setattr(places, "LEAST_POSITIONS", 0)
             patch.setattr(places, "LISTED_EVENTS", listed)
@@ -285,6 +288,7 @@ def test_the_same_item_many_times_costs_what_it_costs_once(connection):
 
 def test_an_early_match_narrows_the_search_for_the_other_items(connection, monkeypatch):
     monkeypatch.setattr("shoal.storage.queries.conditions.FIRST_RANGE", 8)
+    monkeypatch.setattr("shoal.storage.filters.MERGED_BRANCHES", 1)
     at_2, at_1, at_3 = QueryItem(("y",)), QueryItem((), ("a", "b", "c", "d")), QueryItem(("z",))
     assert searched(connection, at_3, at_2, at_1, at_3) == [8, 2, 1]
     assert searched(connection, QueryItem(("x",), ("a", "b")))[0] == 8
