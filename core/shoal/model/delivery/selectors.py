@@ -97,12 +97,26 @@ def selects_stream(selector: Selector, stream_id: str) -> bool:
     """Whether the selector may match events of the stream."""
     if selector.stream_id is not None:
         return selector.stream_id == stream_id
-    pattern = selector.selection.stream_pattern
-    if stream_id.startswith(SYSTEM_PREFIX) and not selector.selection.system:
+    selection = selector.selection
+    if not selection.system and stream_id.startswith(SYSTEM_PREFIX):
         return False
-    if any(compile_wildcard(each)(stream_id) for each in excluded_by(selector.selection)):
+    if (excluded := excluded_by(selection)) and any(compile_wildcard(each)(stream_id) for each in excluded):
         return False
-    return pattern is None or compile_wildcard(pattern)(stream_id)
+    return selection.stream_pattern is None or compile_wildcard(selection.stream_pattern)(stream_id)
+
+
+def named_in(rows: Sequence[Row]) -> Callable[[Selector], bool]:
+    """Return a quick test that rules out the selectors whose types or tags none of the rows has."""
+    if any(map(is_lost, rows)):
+        return lambda _: True
+    names = {("type", row[EVENT_TYPE]) for row in rows}
+    names.update(("tag", tag) for raw in {row[TAGS] for row in rows} if raw for tag in decode_tags(raw))
+    return lambda selector: not (names_events(selector) and names.isdisjoint(selector.routes))
+
+
+def names_events(selector: Selector) -> bool:
+    """Whether the selector asks for types or tags."""
+    return bool(selector.selection.types or selector.selection.tags)
 
 
 def selects(selector: Selector, row: Row) -> bool:

@@ -4,7 +4,7 @@
 # parked one, and its consumers hold 60 to 69. Those ten are *handed out*, and can still be processed. The `Loss` is
 # therefore one parked event and the versions 70 to 99. Each of the ten that is given back later is a further loss.
 #
-# `count_needed` offers the rows to a `Needed` for each subscription, and the caller gets the result from `finish`.
+# `count_needed` offers the rows to a `Needed` for each subscription that they may concern, and `finish` has the result.
 # `state` is the subscription's replicated progress. A `Delivery`, if this node has one, is its progress in memory,
 # which may be further ahead.
 
@@ -14,18 +14,16 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from shoal.errors import DatabaseCorrupt, Timeout
 from shoal.model.delivery.losses import Loss
-from shoal.model.delivery.selectors import compile_selector, selects
-from shoal.model.machine.subscriptions import SubscriptionState
+from shoal.model.delivery.selectors import Selector, named_in, selects, selects_stream
+from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionState
 from shoal.model.rows import POSITION, VERSION, Row
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.retention_holds import PAGE, SCAN_LIMIT, backlogs
-
-if TYPE_CHECKING:
-    from shoal.model.delivery.delivery import Delivery
+from shoal.types import MAX_VERSION
 
 COUNTING_MS: Final = 2_000
 """How long a removal may wait for the exact count. The rest is estimated."""
@@ -39,16 +37,14 @@ class Needed:
     only at the removal.
     """
 
-    def __init__(
-        self, state: SubscriptionState, stream_id: str, delivery_of: Callable[[str], Delivery | None]
-    ) -> None:
+    def __init__(self, context: StoreContext, state: SubscriptionState, stream_id: str) -> None:
         self.state = state
-        self.selector = compile_selector(state.definition)
+        self.selector = context.selectors.of(state)
         self.parked: set[int] = set()
         """The positions of the undecided events that are parked."""
         # The versions from 0 to -1 are an empty range.
         self.loss = Loss(state.name, stream_id, 0, -1)
-        self._delivery_of = delivery_of
+        self._delivery_of = context.delivery_of
         self._undecided: list[tuple[int, int]] = []
         """The position and the version of each event that the subscription may need, and that is not in `loss` yet."""
 
@@ -117,15 +113,66 @@ class Needed:
         return [each for each in events if each[0] in handed_out]
 
 
+class Counts:
+    """The counts of one removal. A subscription gets its count only when an event may concern it."""
+
+    def __init__(self, context: StoreContext, stream_id: str, states: Iterable[SubscriptionState]) -> None:
+        self._context = context
+        self._states = context.memory.subscriptions
+        self.stream_id = stream_id
+        parking = context.parked()
+        self.selectors: dict[str, Selector] = {
+            state.name: selector
+            for state in states
+            # A projection's subscription is up to a minute behind its tables, so it cannot tell what they have lost.
+            if not state.is_projection
+            # An event stays parked even if a new selector no longer selects its stream.
+            and (selects_stream(selector := context.selectors.of(state), stream_id) or state.name in parking)
+        }
+        """The subscriptions that may need any event of the stream."""
+        self._begun: dict[str, Needed] = {}
+
+    def __iter__(self) -> Iterator[Needed]:
+        return iter([*self._begun.values()])
+
+    def begin(self, names: Iterable[str]) -> list[Needed]:
+        """Return the counts of those among the named subscriptions that may need the stream."""
+        names = [name for name in names if name in self.selectors]
+        for name in names:
+            if name not in self._begun:
+                self._begun[name] = Needed(self._context, self._states[name], self.stream_id)
+        return [self._begun[name] for name in names]
+
+    def concerned_by(self, rows: Sequence[Row]) -> list[Needed]:
+        """Return the counts that must be offered these rows."""
+        is_named = named_in(rows)
+        return self.begin(
+            name for name, selector in self.selectors.items() if name in self._begun or is_named(selector)
+        )
+
+    def follow(self, change: SubscriptionChanged) -> None:
+        """Take over a subscription's new state, so that its count is decided on the latest one."""
+        if change.park or change.state.name in self._begun:
+            for count in self.begin([change.state.name]):
+                count.state = change.state
+                count.parked.update(each.position for each in change.park)
+                count.parked.difference_update(change.unpark)
+
+    def drop(self, names: Iterable[str]) -> None:
+        """Stop counting for these subscriptions."""
+        for name in [*names]:
+            self.selectors.pop(name, None)
+            self._begun.pop(name, None)
+
+
 async def count_needed(
     context: StoreContext,
-    counts: Sequence[Needed],
-    stream_id: str,
+    counts: Counts,
     first: int,
     end: int,
     before_more: Callable[[], None] | None = None,
 ) -> None:
-    """Offer the versions from `first` to `end - 1` to each of `counts`. Only those that one may need are read.
+    """Offer the versions from `first` to `end - 1` to `counts`. Only those that one may need are read.
 
     With `before_more`, the search for those that need anything has no time limit. That function is called between two
     steps instead, and may raise to end the count.
@@ -134,18 +181,20 @@ async def count_needed(
     queries = context.queries
     deadline_ms = context.now_ms() + COUNTING_MS
     # This comes first, because an event that is parked during the next query lets the subscription move on.
-    reached = min(each.reached for each in counts)
+    states = context.memory.subscriptions
+    reached = min((states[name].checkpoint for name in counts.selectors), default=MAX_VERSION)
+    stream_id = counts.stream_id
     parked = await read(queries.parked_between, stream_id, first, end)
     # `parked` counts each subscription's parked events among these versions. They can lie before its checkpoint, so the
     # read then begins at `first`. Otherwise it begins after the position of the slowest subscription.
-    has_parked = any(each.state.name in parked for each in counts)
+    has_parked = bool(counts.begin(parked))
     after = await read(queries.version_after, stream_id, 0 if has_parked else reached)
     at = max(first, after or 0)
     with suppress(DatabaseCorrupt, Timeout):  # Unreadable events must be removable.
         while at < end and context.now_ms() < deadline_ms:
             if not (rows := await read(queries.stream_rows, stream_id, at, end - 1, PAGE)):
                 return  # another call has removed them
-            for each in counts:
+            for each in counts.concerned_by(rows):
                 if each.state.name in parked:
                     positions = [row[POSITION] for row in rows]
                     each.parked.update(await read(queries.parked_among, each.state.name, positions))
@@ -154,7 +203,7 @@ async def count_needed(
             if (at := rows[-1][VERSION] + 1) < end and before_more is not None:
                 before_more()
     if at < end:
-        await _estimate(context, counts, stream_id, at, end, before_more)
+        await _estimate(context, counts.begin(counts.selectors), stream_id, at, end, before_more)
 
 
 async def _estimate(

@@ -10,11 +10,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from shoal.errors import DatabaseCorrupt, Timeout
-from shoal.model.delivery.selectors import Selector, compile_selector, selects, selects_stream
+from shoal.model.delivery.selectors import Selector, names_events, selects, selects_stream
+from shoal.model.machine.removed_positions import Removed
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.rows import EPOCH_US, POSITION, VERSION
 from shoal.store.common.ports import Bounds, Queries
@@ -23,6 +25,8 @@ from shoal.types import MAX_VERSION
 
 SCAN_LIMIT: Final = 20_000
 """How many events of a stream one query reads. Appends continue between the queries."""
+EVENTS_OF_A_QUERY: Final = 100
+"""Reading the types and tags of so many events costs about as much as a query for one subscription."""
 PAGE: Final = Bounds(0, 0, "forward", 500, 256 * 1024)
 
 
@@ -61,11 +65,7 @@ async def backlogs(
     A search for the events that a subscription selects gives up at version `searched`.
     """
     found: list[Backlog] = []
-    for state in list(context.memory.subscriptions.values()):
-        selector = compile_selector(state.definition)
-        # An event stays parked even if a new selector no longer selects it.
-        if not (selects_stream(selector, stream_id) or state.name in context.parked()):
-            continue
+    for state, selector in await _possible_holders(context, stream_id, first, end):
         reached = context.reported_by(state) if state.is_projection else state.checkpoint
         parked, due = await context.read_applied(_firsts, context.queries, state.name, stream_id, reached)
         if parked is None and not selects_stream(selector, stream_id):
@@ -79,6 +79,33 @@ async def backlogs(
             held = await search.first_needed(expired_end, min(end, max(searched, expired_end + 1)))
         found.append(Backlog(state.name, end if held is None else held, state, needed == parked))
     return found
+
+
+async def _possible_holders(
+    context: StoreContext, stream_id: str, first: int, end: int
+) -> list[tuple[SubscriptionState, Selector]]:
+    """Return the subscriptions that may need one of these versions. The others then cost no query of their own."""
+    names = None
+    naming = sum(names_events(selector) for _, selector in _of_stream(context, stream_id))
+    if 0 < end - first <= min(SCAN_LIMIT, EVENTS_OF_A_QUERY * naming):
+        with suppress(
+            DatabaseCorrupt, Timeout
+        ):  # The search for each subscription then meets the same obstacle.
+            names = (await context.read_applied(context.queries.removable, stream_id, first, end - 1)).removed
+    parking = context.parked()
+    return [
+        (state, selector)
+        for state, selector in _of_stream(context, stream_id)
+        if names is None or state.name in parking or _last_named(selector, names)
+    ]
+
+
+def _of_stream(context: StoreContext, stream_id: str) -> Iterator[tuple[SubscriptionState, Selector]]:
+    parking = context.parked()
+    for state in context.memory.subscriptions.values():
+        # An event stays parked even if a new selector no longer selects it.
+        if selects_stream(selector := context.selectors.of(state), stream_id) or state.name in parking:
+            yield state, selector
 
 
 def _firsts(
@@ -141,10 +168,16 @@ async def last_selected(
     context: StoreContext, selector: Selector, stream_id: str, first: int, end: int
 ) -> int:
     """Return a position after which the selector matches none of these versions, judging by their types and tags."""
-    selection = selector.selection
-    if not (selection.types or selection.tags):
+    if not names_events(selector):
         return MAX_VERSION
-    names = (await context.read_applied(context.queries.removable, stream_id, first, end - 1)).removed
+    found = await context.read_applied(context.queries.removable, stream_id, first, end - 1)
+    return _last_named(selector, found.removed)
+
+
+def _last_named(selector: Selector, names: Removed) -> int:
+    selection = selector.selection
+    if not names_events(selector):
+        return MAX_VERSION
     if selection.types:
         return max(names.last_of("type", name) for name in selection.types)
     last = max if selection.tags_match == "any" else min
@@ -173,5 +206,5 @@ def may_hold(context: StoreContext) -> Callable[[str], bool]:
     behind = (
         each for each in known if each.checkpoint < memory.state.position or each.name in context.parked()
     )
-    selectors = [compile_selector(each.definition) for each in behind]
+    selectors = [*map(context.selectors.of, behind)]
     return lambda stream_id: any(selects_stream(each, stream_id) for each in selectors)

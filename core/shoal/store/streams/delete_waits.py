@@ -8,7 +8,7 @@ leader puts the delete into the log. So no append can come between the check and
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
 from shoal.errors import EventsNeeded, ShoalError
@@ -20,7 +20,7 @@ from shoal.model.machine.stored_ids import encode_tags
 from shoal.model.machine.subscriptions import Owner, SubscriptionState, output_name
 from shoal.model.rows import Row
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.reads.needed_events import Needed
+from shoal.store.reads.needed_events import Counts, Needed
 from shoal.store.reads.retention_holds import backlogs
 from shoal.store.reads.stream_reads import find_head
 from shoal.types import ANY_VERSION, MAX_VERSION
@@ -30,8 +30,6 @@ LONGEST_PAUSE_S: Final = 0.1
 NAMED: Final = 100
 """How many holders a refusal has in its facts. Its message names only `NAMED_IN_TEXT`."""
 NAMED_IN_TEXT: Final = 10
-
-Counts = Mapping[str, Needed]
 
 
 class DeleteWait:
@@ -90,14 +88,15 @@ class DeleteWait:
     def objection(self, counts: Counts, ahead: Sequence[Command]) -> ShoalError | None:
         """Return why the delete must not follow the commands that are `ahead` of it in its log entry, or None."""
         rows = [*_proposed_rows(ahead, self._command)]
-        others = (each for each in counts.values() if each.state.name != self._handler_of)
-        selecting = [each for each in others if rows and any(map(each.selector.matches, rows))]
+        concerned = counts.concerned_by(rows) if rows else ()
+        others = (each for each in concerned if each.state.name != self._handler_of)
+        selecting = [each for each in others if any(map(each.selector.matches, rows))]
         if not (holders := {*self._holders(counts), *selecting}):
             return None
         return self._refusal(holders) if self.is_over else Outdated()
 
     def _holders(self, counts: Counts) -> list[Needed]:
-        behind = (each for each in counts.values() if not each.is_empty)
+        behind = (each for each in counts if not each.is_empty)
         return [each for each in behind if self._needs_undecided(each) or self._needs_counted(each)]
 
     def _needs_undecided(self, count: Needed) -> bool:

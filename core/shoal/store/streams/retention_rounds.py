@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from shoal.errors import DatabaseCorrupt, DiskFull, ShoalError, StreamNotFound, StreamTombstoned
-from shoal.model.delivery.selectors import compile_selector
 from shoal.model.machine.outdated import Outdated
 from shoal.model.machine.retention_policies import archives_of, gives_way
 from shoal.model.machine.subscriptions import SubscriptionState
@@ -211,7 +210,7 @@ class Round:
         position = min((each.position for each in page.events), default=0)
         awaited = []
         for state in (each.state for each in removal.holding if each.held == held):
-            selector = compile_selector(state.definition)
+            selector = self._context.selectors.of(state)
             through = await last_selected(context, selector, removal.stream_id, held, version + 1)
             awaited.append((state, min(position, through)))
         return Hold(awaited, policies, context.loop.time() + HELD_S)

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 
 from shoal.base.findings import Finding
 from shoal.errors import DatabaseCorrupt, ShoalError
-from shoal.model.delivery.selectors import selects_stream
 from shoal.model.machine.subscription_options import retries_without_end
 from shoal.model.machine.subscriptions import (
     Owner,
@@ -76,12 +75,6 @@ class Progress:
         """Give consumers and followers time to reach this node, which has begun to lead."""
         self._stalls.leading_ms = self._context.now_ms()
         self.projections.restart()
-
-    def removed(self, stream_id: str) -> None:
-        """Invalidate the counts that may include the removed events of a stream."""
-        for lag in self._lags.values():
-            if selects_stream(lag.selector, stream_id):
-                lag.invalidate()
 
     def changed(self, change: SubscriptionChange) -> None:
         """Follow a decided change of a subscription."""

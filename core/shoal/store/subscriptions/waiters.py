@@ -25,21 +25,16 @@ class Waiter:
         """Whether the subscription may have parked an event that the call waits for."""
         self._loop = asyncio.get_running_loop()
         self._deadline_s = self._loop.time() + timeout_ms / 1_000
-        # Only a call that waits for a single stream uses these two. `_lag` caches the count of that stream's unsettled
-        # events, and `_deletes` is the store's counter of deletes and removals when the cache was last used.
         self._lag: Lag | None = None
-        self._deletes = 0
+        """The count of a stream's unsettled events, if the call waits for a single stream."""
 
     def lag_of_stream(
         self, context: StoreContext, state: SubscriptionState, stream_id: str, settled_through: int
     ) -> Lag:
         """Return this call's own count of one stream's lag. `settled_through` is that of the whole subscription."""
-        # A reset or a new selector needs a new `Lag`. A delete only makes its cached counts outdated.
+        # A reset or a new selector needs a new `Lag`.
         if self._lag is None or not self._lag.is_for(state):
             self._lag = Lag(context, state, stream_id)
-        elif self._deletes != context.memory.deletes:
-            self._lag.invalidate()
-        self._deletes = context.memory.deletes
         # All events up to `settled_through` are settled, and `state.settled` lists the later positions that are too.
         self._lag.advance(settled_through, state.settled)
         return self._lag
