@@ -36,6 +36,7 @@ from shoal_host.bench.scenarios import (
     writes,
 )
 from shoal_host.bench.scenarios.cluster import comparison, disks, embedded, jetstream, outages
+from shoal_host.bench.scenarios.costs import bulk, bystanders, filters, unchanged
 
 SCENARIOS: Final[Mapping[str, Scenario]] = {
     scenario.name: scenario
@@ -105,6 +106,12 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         Scenario("causation", "a chain of causes in a small and a large store", causation.chain),
         Scenario("series", "unsampled time series queries on a short and a long stream", series.repeated),
         Scenario("export", "export and import, compared with reading and appending", export.rows),
+        Scenario("bulk", "export, tail, restore and tables, compared with sqlite3, csv and json", bulk.rows),
+        Scenario("filter", "reads by types, tags and patterns, compared with reads of all", filters.rows),
+        Scenario(
+            "bystanders", "writes beside tails, subscriptions and alarms of other events", bystanders.rows
+        ),
+        Scenario("unchanged", "repeated latest values, and a policy with nothing due", unchanged.rows),
         Scenario(
             "microcontroller", "uploads from MicroPython, compared with the HTTP API", microcontroller.rows
         ),

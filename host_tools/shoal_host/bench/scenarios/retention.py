@@ -14,6 +14,7 @@ import aiohttp
 
 import shoal
 from shoal_host.bench.harness.bench import Bench
+from shoal_host.bench.harness.meters import cpu_ms
 from shoal_host.bench.harness.processes import Node, shoald, with_release
 from shoal_host.bench.harness.rows import Row, compared
 from shoal_host.bench.scenarios import connectors
@@ -42,19 +43,13 @@ async def rows(bench: Bench) -> list[Row]:
     ]
 
 
-def _cpu_ms(node: Node) -> float:
-    """Return the node's CPU time. It adds up the threads' `schedstat` files, because those count nanoseconds."""
-    threads = Path(f"/proc/{node.pid}/task").glob("*/schedstat")
-    return sum(int(each.read_bytes().split()[0]) for each in threads) / 1e6
-
-
 async def _status_ms(node: Node) -> float:
-    before = _cpu_ms(node)
+    before = cpu_ms(node)
     command = ("-m", "shoal_host.cli", "status", "--json", "--url", node.url)
     out, err = await (await spawn(sys.executable, *command, stdout=PIPE)).communicate()
     if not out:
         raise RuntimeError(f"shoal status has failed: {err.decode()}")
-    return _cpu_ms(node) - before
+    return cpu_ms(node) - before
 
 
 async def costs_ms(directory: str, streams: int) -> dict[str, float]:
@@ -68,9 +63,9 @@ async def costs_ms(directory: str, streams: int) -> dict[str, float]:
             await asyncio.gather(*(local.streams.append(name, shoal.NO_STREAM, readings) for name in names))
     async with shoald(data_dir) as node, shoal.connect(node.url) as store:
         costs["without"] = min([await _status_ms(node) for _ in range(2)])
-        began_ms = _cpu_ms(node)
+        began_ms = cpu_ms(node)
         await store.retention.set("room-*", max_age_ms=_MONTH_MS, max_count=1_000, roll_up_ms=3_600_000)
-        costs["set"] = _cpu_ms(node) - began_ms
+        costs["set"] = cpu_ms(node) - began_ms
         costs["status"] = min([await _status_ms(node) for _ in range(2)])
     async with shoal.open(data_dir=data_dir) as local:
         local.retention.stop_timer()
@@ -153,11 +148,11 @@ async def reading_ms(directory: str, readings: int, release: str | None) -> list
                 await (await session.put(f"{node.url}/v1/{path}", json=body)).read()
         async with asyncio.timeout(60):
             await poll(lambda: have(_SENSORS), 0.2)
-        began_ms = [*map(_cpu_ms, nodes)]
+        began_ms = [*map(cpu_ms, nodes)]
         for number in range(readings):
             send(f"room-{number % _SENSORS}", f'{{"temperature":{20 + number % 37 / 10}}}')
             await asyncio.sleep(1 / _READINGS_PER_S)
-        spent = [(_cpu_ms(node) - began) / readings for node, began in zip(nodes, began_ms, strict=True)]
+        spent = [(cpu_ms(node) - began) / readings for node, began in zip(nodes, began_ms, strict=True)]
         async with asyncio.timeout(60):
             await poll(lambda: have(_SENSORS + readings), 0.2)
         return spent
