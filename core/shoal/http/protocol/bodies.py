@@ -20,7 +20,7 @@ from msgspec import Meta
 
 from shoal.base.timeouts import LOWEST_BYTES_PER_S
 from shoal.errors import BodyTooLarge, InvalidRequest, TooBusy, UnsupportedMediaType
-from shoal.http.protocol import params
+from shoal.http.protocol import long_lists, params
 from shoal.http.protocol.budget import FREE_BYTES, NoMemory, Share
 from shoal.http.protocol.connections import Connection
 from shoal.http.protocol.interruption import Interruptible
@@ -285,9 +285,23 @@ def deeper(limits: Limits, levels: int) -> Limits:
 def decode(raw: bytes, content_type: str | None, shape: type[T], limits: Limits) -> T:
     """Decode a JSON or CBOR body into `shape`. Raises InvalidRequest (with a JSON pointer), UnsupportedMediaType."""
     if body_type(content_type) == CBOR:
-        return convert(decode_cbor(raw, limits), shape)
+        return convert(decode_cbor(raw, limits, most_values=long_lists.most_values(limits)), shape)
+    long_lists.check_values(raw, limits)
     validate_json(raw, limits)
     return decode_checked(raw, shape)
+
+
+def decode_events(raw: bytes, shape: type[T], limits: Limits, *, each: bool = True) -> T:
+    """Like `decode`, for a JSON body with payloads. `long_lists.check_events` explains `each`."""
+    long_lists.check_events(raw, limits, each=each)
+    validate_json(raw, limits)
+    return decode_checked(raw, shape)
+
+
+def cbor_events(raw: bytes, limits: Limits) -> Any:
+    """Return the value of a CBOR body with payloads. Raises InvalidRequest."""
+    most = long_lists.most_values(limits) + limits.events_per_append * limits.tags_per_event
+    return decode_cbor(raw, limits, most_values=most, exempt=("data", "metadata"))
 
 
 @cache

@@ -9,8 +9,9 @@ a board's memory. It also interprets tags such as dates and shared references by
 
 from __future__ import annotations
 
+from collections.abc import Container
 from decimal import Decimal
-from math import isfinite
+from math import inf, isfinite
 from struct import unpack_from
 from typing import Any, Final
 
@@ -48,9 +49,14 @@ class _Refused(ValueError):
     """The bytes are not accepted by `decode_cbor`. The message gives the reason."""
 
 
-def decode_cbor(raw: bytes, limits: Limits, pointer: str = "") -> Any:
-    """The value of one complete CBOR item. Raises InvalidRequest for any other input."""
-    reader = _Reader(raw)
+def decode_cbor(
+    raw: bytes, limits: Limits, pointer: str = "", *, most_values: float = inf, exempt: Container[str] = ()
+) -> Any:
+    """The value of one complete CBOR item. Raises InvalidRequest for any other input.
+
+    Its maps and arrays may have `most_values` members in all, apart from those under the `exempt` keys.
+    """
+    reader = _Reader(raw, most_values, exempt)
     try:
         value = reader.item(limits.depth)
         if reader.at == len(raw):
@@ -68,9 +74,11 @@ def decode_cbor(raw: bytes, limits: Limits, pointer: str = "") -> Any:
 class _Reader:
     """Decodes CBOR items in sequence. `at` is the index of the next byte to read."""
 
-    __slots__ = ("at", "containers", "raw")
+    __slots__ = ("at", "containers", "exempt", "raw", "values_left")
 
-    def __init__(self, raw: bytes) -> None:
+    def __init__(self, raw: bytes, values_left: float, exempt: Container[str]) -> None:
+        self.exempt = exempt
+        self.values_left = values_left
         self.raw = raw
         self.at = 0
         self.containers = 0
@@ -155,6 +163,9 @@ class _Reader:
         self.containers += 1
         if self.containers > MAX_CONTAINERS:
             raise _Refused(f"more than {MAX_CONTAINERS:,} maps and arrays")
+        self.values_left -= size
+        if self.values_left < 0:
+            raise _Refused("a map or an array is over its limit")
         return self._array(size, depth - 1) if major == _ARRAY else self._map(size, depth - 1)
 
     def _array(self, size: int, depth: int) -> list[Any]:
@@ -199,8 +210,15 @@ class _Reader:
             key = self.item(0)
             if key in members:
                 raise _Refused(f"the key {key[:80]!r} occurs twice")
-            members[key] = self.item(depth)
+            members[key] = self._uncounted(depth) if key in self.exempt else self.item(depth)
         return members
+
+    def _uncounted(self, depth: int) -> Any:
+        left = self.values_left
+        self.values_left = inf
+        value = self.item(depth)
+        self.values_left = left
+        return value
 
     def _other(self, info: int) -> float | bool | None:
         if info in _LITERALS:

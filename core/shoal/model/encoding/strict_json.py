@@ -101,9 +101,14 @@ def _keys_of_members(members: list[msgspec.Raw], depth: int) -> Iterator[int]:
                 yield from _keys_of_pieces(memoryview(member), depth - 1)
 
 
-def _check(raw: bytes, limits: Limits, pointer: str, decode: Callable[[bytes, int], tuple[Any, int]]) -> Any:
+def check_containers(raw: bytes, pointer: str = "") -> None:
+    """Raise InvalidRequest if the document has more than `MAX_CONTAINERS` opening brackets."""
     if len(raw) > MAX_CONTAINERS and raw.count(b"{") + raw.count(b"[") > MAX_CONTAINERS:
         raise _refusal(f"more than {MAX_CONTAINERS:,} objects and arrays", pointer)
+
+
+def _check(raw: bytes, limits: Limits, pointer: str, decode: Callable[[bytes, int], tuple[Any, int]]) -> Any:
+    check_containers(raw, pointer)
     if not raw:
         raise _refusal("there is nothing to parse: send at least {}", pointer)
     try:

@@ -184,6 +184,8 @@ def check_filter(selection: Any, limits: Limits, pointer: str = "") -> EventFilt
     query = selection.query
     if query is not None:
         query = check_query(query, limits, f"{pointer}/query")
+        if selection.tags_match == "any":
+            _check_combinations(query, types, tags, limits, f"{pointer}/query")
     since, until = (
         None if value is None else parse_timestamp(value, f"{pointer}/{name}")
         for name, value in (("since", selection.since), ("until", selection.until))
@@ -199,6 +201,19 @@ def check_filter(selection: Any, limits: Limits, pointer: str = "") -> EventFilt
         since=since,
         until=until,
     )
+
+
+def _check_combinations(
+    query: Query, types: Sequence[str], tags: Sequence[str], limits: Limits, pointer: str
+) -> None:
+    """Limit the size of the query that `items_of` makes, in which each item is repeated for each of `tags`."""
+    size = len(tags) * sum(len(item.types or types) + len(item.tags) for item in query.items)
+    if size > (most := 2 * limits.query_items * (limits.query_items + limits.tags_per_event)):
+        raise InvalidRequest(
+            f"the types and tags of the query, combined with any of {len(tags)} tags, make {size:,} searches, but "
+            f"at most {most:,} are allowed: name fewer, or divide the query",
+            pointer=pointer,
+        )
 
 
 def types_filter(types: Any, since: Any = None, until: Any = None) -> EventFilter:

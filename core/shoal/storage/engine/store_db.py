@@ -67,6 +67,7 @@ from shoal.storage.tables.subscriptions_db import SubscriptionsDb
 from shoal.storage.tables.time_index import add_blocks, lacks_blocks
 from shoal.types import ArchivingPolicy
 
+_TAGGED_AT_ONCE = 250
 _OPTIONAL_COLUMNS = ("content_type", "metadata", "metadata_type", "tags", "occurred_us")
 _BATCHES = (128, 64, 32, 16, 8, 4, 2, 1)
 """The row counts of the prepared INSERT statements. Powers of two cover any count with few statements."""
@@ -246,17 +247,20 @@ class StoreDb:
                 [self._stream_row(name, head) for name, head in self._moved.items()],
             )
             self._moved.clear()
-        for table, counts in (("type", self._type_counts), ("tag", self._tag_counts)):
-            if counts:
-                self.db.connection.executemany(
-                    f"UPDATE {table} SET events=events+? WHERE id=?",  # noqa: S608 - our own table names
-                    [(count, number) for number, count in counts.items()],
-                )
-                counts.clear()
+        self._flush_counts("type", self._type_counts)
+        self._flush_counts("tag", self._tag_counts)
         if self._sizes:
             add_sizes(self.db.connection, self._sizes)
             self._sizes.clear()
         self._subscriptions.flush()
+
+    def _flush_counts(self, table: str, counts: dict[int, int]) -> None:
+        if counts:
+            self.db.connection.executemany(
+                f"UPDATE {table} SET events=events+? WHERE id=?",  # noqa: S608 - our own table names
+                [(count, number) for number, count in counts.items()],
+            )
+            counts.clear()
 
     def _stream_row(self, name: str, head: Head) -> tuple[int, bytes, bytes, int]:
         number, chain = self._streams[name]
@@ -382,16 +386,20 @@ class StoreDb:
         return numbers, readings, links
 
     def _index_tags(self, rows: Sequence[Row]) -> None:
-        pairs: list[tuple[int, int]] = []
         counts = self._tag_counts
-        for row in rows:
-            if row[TAGS] is not None:
-                for name in dict.fromkeys(decode_tags(row[TAGS])):
-                    tag = self._tag(name)
-                    pairs.append((tag, row[POSITION]))
-                    counts[tag] = counts.get(tag, 0) + 1
-        if pairs:
+        tagged = [(row[POSITION], tags) for row in rows if (tags := row[TAGS]) is not None]
+        # An append may have hundreds of thousands of tags, so they are written in parts.
+        for start in range(0, len(tagged), _TAGGED_AT_ONCE):
+            pairs = [
+                (self._tag(name), position)
+                for position, tags in tagged[start : start + _TAGGED_AT_ONCE]
+                for name in dict.fromkeys(decode_tags(tags))
+            ]
             self.db.connection.executemany("INSERT INTO tagged VALUES (?,?)", pairs)
+            for tag, _ in pairs:
+                counts[tag] = counts.get(tag, 0) + 1
+            if len(counts) > _CACHED_NAMES:
+                self._flush_counts("tag", counts)
 
     def _delete(self, change: StreamDeleted) -> None:
         head = change.head

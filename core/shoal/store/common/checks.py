@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, TypeVar, get_args
 
 from shoal.base.text import plain_text
@@ -14,6 +14,7 @@ V = TypeVar("V")
 
 _CONSISTENCIES: tuple[str, ...] = get_args(Consistency)
 _HISTORY_CHARACTERS = 1_024
+DISTINCT_TAGS = 100_000
 
 UNLIMITED = Limits(
     body_bytes=2**31,
@@ -48,6 +49,19 @@ def check_event_count(count: int, limits: Limits, pointer: str) -> None:
         raise BodyTooLarge(
             f"the append has {count} events, but the limit is {limits.events_per_append}", pointer=pointer
         )
+
+
+def check_distinct_tags(tags_of_events: Iterable[Sequence[str]], limits: Limits) -> None:
+    """Raise BodyTooLarge if an append has too many different tags, each of which needs rows of its own."""
+    most = max(DISTINCT_TAGS, 10 * limits.events_per_append)
+    seen: set[str] = set()
+    for tags in tags_of_events:
+        seen.update(tags)
+        if len(seen) > most:
+            raise BodyTooLarge(
+                f"the append has more than {most:,} different tags: send its events in several appends",
+                pointer="/events",
+            )
 
 
 def check_writes(stream_ids: Sequence[str], event_count: int, limits: Limits) -> None:

@@ -97,13 +97,10 @@ class SleepingTails:
     def _offer(self, memory: StoreMemory) -> Iterable[_Sleeper]:
         """Offer the new rows to the tails, and return the tails that must wake for another reason."""
         position, deletes = self.followed
-        rows = [*memory.tail.between(position + 1, memory.state.position, backward=False)]
         count = memory.deletes - deletes
-        # Positions without rows are the events that were removed before an export, which any tail may have wanted.
-        is_complete = len(rows) == memory.state.position - position and count <= len(memory.last_deleted)
-        if memory is not self._memory or not is_complete:
+        if memory is not self._memory or count > len(memory.last_deleted):
             return self._sleepers
-        self._index.appended(rows)
+        self._index.appended([*memory.tail.between(position + 1, memory.state.position, backward=False)])
         if not count:
             return ()
         deleted = islice(reversed(memory.last_deleted), count)

@@ -26,7 +26,7 @@ from shoal.errors import (
     WrongExpectedVersion,
 )
 from shoal.http.formats import responses
-from shoal.http.protocol import bodies, direct_response, negotiation, params, preconditions
+from shoal.http.protocol import bodies, direct_response, long_lists, negotiation, params, preconditions
 from shoal.http.protocol.auth import Access
 from shoal.http.protocol.bodies import LARGE_BYTES
 from shoal.http.protocol.context import HISTORY, Call, Context
@@ -34,7 +34,6 @@ from shoal.http.protocol.direct_response import Reply
 from shoal.http.protocol.params import ExpectedVersion, Position, ReuseIds, SkipKnown, Text
 from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.http.routes.store.events import QueryItems
-from shoal.model.encoding.cbor import decode_cbor
 from shoal.model.encoding.names import check_writable_stream_id
 from shoal.model.encoding.strict_json import validate_json
 from shoal.model.machine.commands import ProposedEvent, Write
@@ -341,13 +340,12 @@ def _writes(
 def _read_events(raw: bytes, content_type: str | None, limits: Limits) -> tuple[SentEvents[Any], str]:
     """Decode a body that is either an object or a bare list of events. Also return the JSON pointer to the events."""
     if negotiation.body_type(content_type) == CBOR:
-        value = decode_cbor(raw, bodies.deeper(limits, _ARRAY_DEPTH + 1))
+        value = bodies.cbor_events(raw, bodies.deeper(limits, _ARRAY_DEPTH + 1))
         if isinstance(value, list):
             return SentEvents(bodies.convert(value, list[SentValue])), ""
         return bodies.convert(value, SentEvents[SentValue]), "/events"
     is_list = raw.lstrip(b" \t\r\n")[:1] == b"["
-    if len(raw) > limits.event_bytes:
-        _refuse_oversized(raw, list[SentEvent] if is_list else SentEvents[SentEvent], limits)
+    long_lists.check_events(raw, limits)
     validate_json(raw, bodies.deeper(limits, _ARRAY_DEPTH if is_list else _ARRAY_DEPTH + 1))
     try:
         if is_list:
@@ -360,31 +358,8 @@ def _read_events(raw: bytes, content_type: str | None, limits: Limits) -> tuple[
 def _read_writes(raw: bytes, content_type: str | None, limits: Limits) -> _Writes:
     deeper = bodies.deeper(limits, _ARRAY_DEPTH + 3)
     if negotiation.body_type(content_type) == CBOR:
-        return bodies.convert(decode_cbor(raw, deeper), SentWrites[SentValue])
-    if len(raw) > limits.event_bytes:
-        _refuse_oversized(raw, SentWrites[SentEvent], limits)
-    validate_json(raw, deeper)
-    return bodies.decode_checked(raw, SentWrites[SentEvent])
-
-
-def _refuse_oversized(raw: bytes, shape: Any, limits: Limits) -> None:
-    """Raise BodyTooLarge if an event is too large. This check is ten times faster than the full validation."""
-    try:
-        sent = msgspec.json.decode(raw, type=shape)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        return  # the full validation of the body runs later, and reports this error
-    if isinstance(sent, SentWrites):
-        parts = [(f"/writes/{index}/events", write.events) for index, write in enumerate(sent.writes)]
-    else:
-        parts = [("", sent)] if isinstance(sent, list) else [("/events", sent.events)]
-    for pointer, events in parts:
-        for index, event in enumerate(events):
-            size = sum(len(each) for each in (event.data, event.metadata) if each is not UNSET)
-            if size > limits.event_bytes:
-                raise BodyTooLarge(
-                    f"data and metadata are too large: {size} bytes, but the limit is {limits.event_bytes}",
-                    pointer=f"{pointer}/{index}/data",
-                )
+        return bodies.convert(bodies.cbor_events(raw, deeper), SentWrites[SentValue])
+    return bodies.decode_events(raw, SentWrites[SentEvent], deeper)
 
 
 def _parts(sent: _Writes) -> Sequence[SentWrite[SentEvent] | SentWrite[SentValue]]:

@@ -87,7 +87,7 @@ def _validate(
     raw: bytes, shape: type[SentBatch], limits: Limits, access: Access
 ) -> tuple[list[tuple[str, TimedEvent]], SentBatch]:
     """Return the events with their stream ids, and the rest of the body. Raises Forbidden, InvalidRequest."""
-    sent = bodies.decode(raw, JSON, shape, bodies.deeper(limits, EVENT_DEPTH))
+    sent = bodies.decode_events(raw, shape, bodies.deeper(limits, EVENT_DEPTH))
     check_event_count(len(sent.events), limits, "/events")
     for stream_id in dict.fromkeys(each.stream_id for each in sent.events):
         access.check(stream_id)

@@ -86,9 +86,9 @@ def _payloads(raw: bytes, content_type: str | None, limits: Limits) -> _Payloads
     # The body's own object adds one level of nesting, which must not count against the limit for the payloads.
     deeper = bodies.deeper(limits, 1)
     if body_type(content_type) == CBOR:
-        state = bodies.decode(raw, content_type, SentState, deeper)
+        state = bodies.convert(bodies.cbor_events(raw, deeper), SentState)
         return *encode_value(state.data, limits, "/data"), *encode_metadata(state.metadata, limits)
-    sent = bodies.decode(raw, content_type, SentSnapshot, deeper)
+    sent = bodies.decode_events(raw, SentSnapshot, deeper)
     metadata = None if sent.metadata is UNSET else bodies.sent_metadata(sent.metadata)
     return bytes(sent.data), None, metadata, None
 
