@@ -154,11 +154,16 @@ def may_have_snapshot(connection: apsw.Connection, stream_id: str) -> bool:
 
 @reads(no_payloads)
 def last_beyond(
-    connection: apsw.Connection, policy: RetentionPolicy, before_us: int | None, most: int
+    connection: apsw.Connection,
+    policy: RetentionPolicy,
+    before_us: int | None,
+    beyond: Sequence[str],
+    most: int,
 ) -> list[str]:
     """Return the streams whose last event alone is too old or too large. Only the `most` oldest are examined.
 
-    They are chosen among ten times as many names.
+    They are chosen among ten times as many names. A stream with more than one event must be among those that the
+    caller has found to be `beyond` a limit, so that the events of the others need not be read.
     """
     if before_us is None and policy.max_bytes is None:
         return []
@@ -169,11 +174,13 @@ def last_beyond(
         ) oldest CROSS JOIN stream s ON s.id = oldest.id
         CROSS JOIN event e ON e.stream = s.id AND e.version = s.version
         WHERE s.version >= s.visible_from AND {MATCHES_PATTERN}
+            AND (s.version = s.visible_from OR s.name IN (SELECT value FROM json_each(:beyond)))
             AND ({happened_at(connection)} < :before OR octet_length(e.data) > :bytes)
     """  # noqa: S608 - constants
     given = {
         "start": literal_start(policy.pattern),
         "most": most,
+        "beyond": json.dumps(beyond),
         "before": before_us,
         "bytes": policy.max_bytes,
     }

@@ -457,9 +457,14 @@ class Queries(Protocol):
         """Return whether any snapshot has the stream's id."""
 
     def last_beyond(
-        self, connection: Any, policy: RetentionPolicy, before_us: int | None, most: int
+        self,
+        connection: Any,
+        policy: RetentionPolicy,
+        before_us: int | None,
+        beyond: Sequence[str],
+        most: int,
     ) -> list[str]:
-        """Return the streams whose last event alone is too old or too large. At most `most` streams are examined."""
+        """Return the streams whose last event alone is too old or too large, and that have no other or are `beyond`."""
 
     def misdated_streams(
         self, connection: Any, pattern: str, before_us: int, after: int

@@ -11,14 +11,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from shoal.errors import DatabaseCorrupt, Timeout
 from shoal.model.delivery.losses import Loss
-from shoal.model.delivery.selectors import Selector, named_in, selects, selects_stream
+from shoal.model.delivery.selectors import Selector, named_in, selects
 from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionState
 from shoal.model.rows import POSITION, VERSION, Row
 from shoal.store.pipeline.context import StoreContext
@@ -120,14 +120,11 @@ class Counts:
         self._context = context
         self._states = context.memory.subscriptions
         self.stream_id = stream_id
-        parking = context.parked()
+        # A projection's subscription is up to a minute behind its tables, so it cannot tell what they have lost.
         self.selectors: dict[str, Selector] = {
             state.name: selector
-            for state in states
-            # A projection's subscription is up to a minute behind its tables, so it cannot tell what they have lost.
+            for state, selector in context.selectors.of_stream(states, stream_id, context.parked())
             if not state.is_projection
-            # An event stays parked even if a new selector no longer selects its stream.
-            and (selects_stream(selector := context.selectors.of(state), stream_id) or state.name in parking)
         }
         """The subscriptions that may need any event of the stream."""
         self._begun: dict[str, Needed] = {}
@@ -160,9 +157,14 @@ class Counts:
 
     def drop(self, names: Iterable[str]) -> None:
         """Stop counting for these subscriptions."""
-        for name in [*names]:
+        for name in names:
             self.selectors.pop(name, None)
             self._begun.pop(name, None)
+
+    def clear(self) -> None:
+        """Stop counting."""
+        self.selectors.clear()
+        self._begun.clear()
 
 
 async def count_needed(
@@ -184,12 +186,15 @@ async def count_needed(
     states = context.memory.subscriptions
     reached = min((states[name].checkpoint for name in counts.selectors), default=MAX_VERSION)
     stream_id = counts.stream_id
-    parked = await read(queries.parked_between, stream_id, first, end)
+
+    def search(connection: Any) -> tuple[Mapping[str, int], int | None]:
+        after = queries.version_after(connection, stream_id, reached)
+        return queries.parked_between(connection, stream_id, first, end), after
+
+    parked, after = await read(search)
     # `parked` counts each subscription's parked events among these versions. They can lie before its checkpoint, so the
     # read then begins at `first`. Otherwise it begins after the position of the slowest subscription.
-    has_parked = bool(counts.begin(parked))
-    after = await read(queries.version_after, stream_id, 0 if has_parked else reached)
-    at = max(first, after or 0)
+    at = first if counts.begin(parked) else max(first, after or 0)
     with suppress(DatabaseCorrupt, Timeout):  # Unreadable events must be removable.
         while at < end and context.now_ms() < deadline_ms:
             if not (rows := await read(queries.stream_rows, stream_id, at, end - 1, PAGE)):

@@ -10,7 +10,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
@@ -100,12 +100,8 @@ async def _possible_holders(
     ]
 
 
-def _of_stream(context: StoreContext, stream_id: str) -> Iterator[tuple[SubscriptionState, Selector]]:
-    parking = context.parked()
-    for state in context.memory.subscriptions.values():
-        # An event stays parked even if a new selector no longer selects it.
-        if selects_stream(selector := context.selectors.of(state), stream_id) or state.name in parking:
-            yield state, selector
+def _of_stream(context: StoreContext, stream_id: str) -> list[tuple[SubscriptionState, Selector]]:
+    return context.selectors.of_stream(context.memory.subscriptions.values(), stream_id, context.parked())
 
 
 def _firsts(
