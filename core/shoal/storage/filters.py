@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from operator import itemgetter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import apsw
 import msgspec
@@ -46,10 +46,20 @@ MERGED_BRANCHES = 128
 
 Sql = tuple[str, tuple[Any, ...]]
 """A piece of SQL, and its arguments."""
-Branches = Sequence[Sql]
-"""Statements that select `a.position`, and end in a WHERE clause. Without any, a read scans all events."""
 _Numbers = Mapping[str, tuple[int, int]]
 """The id and the number of events of each type or tag."""
+
+
+class Branch(NamedTuple):
+    """A statement that selects `a.position`, and ends in a WHERE clause. It `rejects` at most so many entries."""
+
+    sql: str
+    arguments: tuple[Any, ...]
+    rejects: int
+
+
+Branches = Sequence[Branch]
+"""The branches of one statement. Without any, it scans all events."""
 
 
 def in_order(bounds: Bounds) -> str:
@@ -89,7 +99,7 @@ def all_branches(connection: apsw.Connection, selection: EventFilter) -> list[Br
     return [branches[at : at + MERGED_BRANCHES] for at in range(0, len(branches), MERGED_BRANCHES)]
 
 
-def _branches(item: QueryItem, known_types: _Numbers, known_tags: _Numbers) -> list[Sql]:
+def _branches(item: QueryItem, known_types: _Numbers, known_tags: _Numbers) -> list[Branch]:
     """Return the branches that find the events matching `item`.
 
     There are two query plans: a single branch that scans the item's rarest tag, or one branch per event type. The plan
@@ -107,9 +117,9 @@ def _branches(item: QueryItem, known_types: _Numbers, known_tags: _Numbers) -> l
         if types:
             sql += f" AND (SELECT type FROM event WHERE position = a.position) IN ({_marks(types)})"  # noqa: S608 - constants
             arguments += tuple(number for number, _ in types)
-        return [(sql, arguments)]
+        return [Branch(sql, arguments, tags[0][1] if types or tags[1:] else 0)]
     sql, arguments = _having_tags("event a INDEXED BY event_by_type", [tag for tag, _ in tags], "a.type = ?")
-    return [(sql, (*arguments, number)) for number, _ in types]
+    return [Branch(sql, (*arguments, number), events if tags else 0) for number, events in types]
 
 
 def _having_tags(table: str, tags: Sequence[int], condition: str) -> Sql:
@@ -168,12 +178,12 @@ def select(
     order = in_order(bounds)
     if branches:
         # With ORDER BY, SQLite merges the parts of a UNION row by row. It keeps a subquery's order only with a LIMIT.
-        merged = " UNION ".join(f"{sql} AND a.position {within}" for sql, _ in branches)
+        merged = " UNION ".join(f"{branch.sql} AND a.position {within}" for branch in branches)
         source = (
             f"({merged} ORDER BY 1 {order} LIMIT -1) m CROSS JOIN event e ON e.position = m.position "
             "CROSS JOIN stream s ON s.id = e.stream CROSS JOIN type t ON t.id = e.type WHERE"
         )
-        extra = tuple(each for _, arguments in branches for each in (*arguments, *ends))
+        extra = tuple(each for branch in branches for each in (*branch.arguments, *ends))
     else:
         source = f"event e {JOINS} WHERE e.position {within} AND"
         extra = ends

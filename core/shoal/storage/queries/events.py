@@ -14,7 +14,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 
 import apsw
@@ -33,6 +33,7 @@ from shoal.storage.extents import (
 from shoal.storage.filters import (
     JOINS,
     READABLE,
+    Branches,
     Sql,
     all_branches,
     fields,
@@ -45,7 +46,7 @@ from shoal.storage.queries.placeholders import (
     merged,
     placeholders,
 )
-from shoal.storage.queries.places import Places, first_rows, places_of
+from shoal.storage.queries.places import LEAST_POSITIONS, Places, first_rows, places_of
 from shoal.storage.tables.time_index import CLOCK_US, read_within
 from shoal.store.common.pages import take
 from shoal.store.common.ports import Bounds
@@ -80,7 +81,7 @@ def event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Boun
     """
     span = span_of(selection)
     places = places_of(connection, selection, bounds)
-    read = partial(_page_from_places, connection, selection, places)
+    read = partial(_page_from_places, connection, selection, all_branches(connection, selection), places)
     # If all places are listed singly, there is no scan that the time index could shorten.
     rows, reached = (
         read(bounds) if span is None or not places.scanned else read_within(connection, span, bounds, read)
@@ -93,18 +94,26 @@ def event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Boun
 
 
 def _page_from_places(
-    connection: apsw.Connection, selection: EventFilter, places: Places, bounds: Bounds
+    connection: apsw.Connection,
+    selection: EventFilter,
+    groups: Sequence[Branches],
+    places: Places,
+    bounds: Bounds,
 ) -> tuple[list[Row], int]:
     """Read one page from the parts of `bounds` in which events can match."""
     backward = bounds.direction == "backward"
     found: list[Row] = []
-    for part, listed in places.parts(bounds):
+    # A merge needs the next match of every branch. One that has few would search to the store's end for each page. A
+    # limited token's search is short anyway, and must not depend on the numbers of other streams' events.
+    rejects = [branch.rejects for branches in groups for branch in branches]
+    stepwise = len(rejects) > 1 and sum(rejects) > LEAST_POSITIONS and not scope_of(selection)
+    for part, listed in places.parts(bounds, stepwise=stepwise):
         left = bounds.limit - len(found)
         left_bytes = bounds.max_bytes - sum(map(row_bytes, found))
         if found and (left <= 0 or left_bytes <= 0):
             return found, found[-1][POSITION]
         rows, reached = _page_from_range(
-            connection, selection, part._replace(limit=left, max_bytes=left_bytes), listed
+            connection, selection, groups, part._replace(limit=left, max_bytes=left_bytes), listed
         )
         found += rows
         if reached != (part.low if backward else part.high):
@@ -115,7 +124,11 @@ def _page_from_places(
 
 
 def _page_from_range(
-    connection: apsw.Connection, selection: EventFilter, bounds: Bounds, listed: list[int] | None
+    connection: apsw.Connection,
+    selection: EventFilter,
+    groups: Sequence[Branches],
+    bounds: Bounds,
+    listed: list[int] | None,
 ) -> tuple[list[Row], int]:
     """Return one page of events in position order. A scan with a stream filter covers a limited range.
 
@@ -128,7 +141,6 @@ def _page_from_range(
             bounds = first_rows(connection, bounds, SCAN_ROWS)
     elif listed is None and scope_of(selection):
         bounds = first_rows(connection, bounds, SCOPED_POSITIONS)
-    groups = all_branches(connection, selection)
     if len(groups) == 1:
         columns = f"s.name, {fields(connection)}"
         return page_of(

@@ -10,6 +10,7 @@ A read by position would otherwise scan the events of all other streams, and the
 from __future__ import annotations
 
 import json
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
@@ -50,12 +51,24 @@ class Places(NamedTuple):
     scanned: range
     after: list[int]
 
-    def parts(self, bounds: Bounds) -> Iterator[tuple[Bounds, list[int] | None]]:
-        """Yield the parts of `bounds` in the order of the read, each with its positions if they are listed."""
+    def parts(self, bounds: Bounds, *, stepwise: bool = False) -> Iterator[tuple[Bounds, list[int] | None]]:
+        """Yield the parts of `bounds` in the order of the read, each with its positions if they are listed.
+
+        Listed positions come in growing steps, so that a page that is soon full costs little. With `stepwise`, the
+        scanned range does too.
+        """
+        backward = bounds.direction == "backward"
         # Iterating over this tuple gives `before`, `scanned` and `after`. Each is clipped to `bounds`.
-        for each in reversed(self) if bounds.direction == "backward" else self:
-            if each and (low := max(bounds.low, each[0])) <= (high := min(bounds.high, each[-1])):
-                yield bounds._replace(low=low, high=high), None if isinstance(each, range) else each
+        for each in reversed(self) if backward else self:
+            left = each[bisect_left(each, bounds.low) : bisect_right(each, bounds.high)][
+                :: -1 if backward else 1
+            ]
+            size = 2 * max(1, bounds.limit) if stepwise or isinstance(left, list) else len(left)
+            while step := left[:size]:
+                low, high = sorted((step[0], step[-1]))
+                yield bounds._replace(low=low, high=high), step if isinstance(step, list) else None
+                left = left[size:]
+                size *= 4
 
 
 class _Stream(NamedTuple):

@@ -188,6 +188,7 @@ def test_the_selected_events_are_those_that_match_the_filter(
         patch.setattr("shoal.storage.filters.MERGED_BRANCHES", merged)
         if listed is not None:
             patch.setattr(places, "LEAST_POSITIONS", 0)
+            patch.setattr("shoal.storage.queries.events.LEAST_POSITIONS", 0)
             patch.setattr(places, "LISTED_EVENTS", listed)
         rows, reached = queries.event_rows(connection, chosen, at)
     expected = expected_positions(chosen, at)

@@ -13,7 +13,7 @@ from shoal.storage.queries import queries
 from shoal.storage.tables.database import open_connection
 from shoal.storage.tables.schema import STORE_MIGRATIONS, migrate
 from shoal.store.common.ports import Bounds
-from shoal.types import EventFilter, RetentionPolicy
+from shoal.types import EventFilter, Query, QueryItem, RetentionPolicy
 
 
 @pytest.fixture
@@ -101,15 +101,16 @@ NAMES = tuple(f"n{n}" for n in range(60))
         EventFilter(tags=NAMES),
         EventFilter(stream_pattern="cow-*"),
         scoped(EventFilter(), ("hen-*", "cow-*")),
+        EventFilter(query=Query((QueryItem(NAMES), *(QueryItem((), NAMES[n : n + 2]) for n in range(59))))),
     ],
-    ids=["types", "tags", "pattern", "token"],
+    ids=["types", "tags", "pattern", "token", "items that never match"],
 )
 def test_a_filter_that_selects_everything_costs_little_more_than_none(file, selection, direction):
     fill(file, range(1, 3_001))
     *expected, plain = read_all(file, EventFilter(), 3_000, direction)
     *found, filtered = read_all(file, selection, 3_000, direction)
     assert found == expected
-    assert filtered < 4 * plain
+    assert filtered < (7 if selection.query else 4) * plain
 
 
 @pytest.mark.parametrize("direction", ["forward", "backward"])
