@@ -11,8 +11,12 @@ V = TypeVar("V")
 
 _UNSAFE: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 """Matches control characters, Unicode line breaks, text direction overrides and surrogates."""
-_UNSAFE_IN_JSON: Final = re.compile(rb"\x7f|\xc2[\x80-\x9f]|\xe2\x80[\xa8-\xae]|\xe2\x81[\xa6-\xa9]")
-"""Matches the UTF-8 encoding of each `_UNSAFE` character that JSON allows unescaped in a string."""
+_UNSAFE_IN_JSON: Final = {
+    0x7F: re.compile(rb"\x7f"),
+    0xC2: re.compile(rb"\xc2[\x80-\x9f]"),
+    0xE2: re.compile(rb"\xe2(?:\x80[\xa8-\xae]|\x81[\xa6-\xa9])"),
+}
+"""The UTF-8 encodings of the `_UNSAFE` characters that JSON allows unescaped in a string, by their first byte."""
 _BEFORE_FORMULA: Final = re.compile(
     r"""(?:^|(?<=[;\t\r\n]))(?=[ "']*[=+\-@\uff1d\uff0b\uff0d\uff20])|^(?=[\t\r])"""
 )
@@ -31,7 +35,7 @@ def plain_text(value: V) -> V | str:
 
 def escape_controls(text: str) -> str:
     r"""Replace each control character with its Python escape sequence, such as `\n` or `\x1b`."""
-    return _UNSAFE.sub(lambda found: repr(found[0])[1:-1], text)
+    return text if text.isprintable() else _UNSAFE.sub(lambda found: repr(found[0])[1:-1], text)
 
 
 def without_controls(text: str) -> str:
@@ -46,14 +50,21 @@ def escape_lines(text: str) -> str:
 
 def escape_formulas(text: str) -> str:
     """Escape `text` so that no spreadsheet treats it as a formula."""
+    # The expression is slow, and finds nothing after a letter or digit unless a separator follows.
+    if text[:1].isalnum() and text.isprintable() and ";" not in text:
+        return text
     return text if _NUMBER.fullmatch(text) else _BEFORE_FORMULA.sub("'", text)
 
 
 def escape_json_controls(document: bytes) -> bytes:
     """Return equivalent JSON on one line, with the characters that a terminal would interpret escaped."""
     # Stored JSON may contain line breaks. They can only occur between tokens, so deleting them is safe.
-    document = document.translate(None, b"\r\n")
-    return _UNSAFE_IN_JSON.sub(lambda found: b"\\u%04x" % ord(found[0].decode()), document)
+    document = document.replace(b"\r", b"").replace(b"\n", b"")
+    # A search for one byte is a hundred times as fast as an expression that has alternatives at its start.
+    for first_byte, unsafe in _UNSAFE_IN_JSON.items():
+        if first_byte in document:
+            document = unsafe.sub(lambda found: b"\\u%04x" % ord(found[0].decode()), document)
+    return document
 
 
 def counted(count: int, noun: str) -> str:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import re
-from typing import NamedTuple
+import msgspec
 
-_LINE_END = re.compile(rb"\r\n|\n|\r")
+# A search for a number is several times as fast as one for a string of one byte.
+_NUL, _LF, _CR = b"\0\n\r"
 
 
-class Message(NamedTuple):
+class Message(msgspec.Struct, frozen=True, gc=False):
     """One server-sent event. `last_id` is the most recent `id` field in the stream, or "" if there was none."""
 
     event: str
@@ -27,32 +27,29 @@ class Parser:
 
     def feed(self, chunk: bytes) -> list[Message]:
         """Consume `chunk`, and return the messages that are now complete."""
-        if b"\n" not in chunk and b"\r" not in chunk:
-            self._rest.append(chunk)
+        self._rest.append(chunk)
+        if _LF not in chunk and _CR not in chunk:
             return []
-        text = b"".join([*self._rest, chunk])
-        # A trailing CR may be the first half of a CRLF, so hold it back until the next chunk.
-        held = b"\r" if text.endswith(b"\r") else b""
-        *lines, rest = _LINE_END.split(text[: len(text) - len(held)])
-        self._rest = [rest + held] if rest or held else []
-        return [message for line in lines if (message := self._line(line)) is not None]
-
-    def _line(self, line: bytes) -> Message | None:
-        if not line:
-            return self._dispatch()
-        name, _, value = line.partition(b":")
-        value = value.removeprefix(b" ")
-        if name == b"data":
-            self._data.append(value)
-        elif name == b"event":
-            self._event = value.decode(errors="replace")
-        elif name == b"id" and b"\0" not in value:
-            self._last_id = value.decode(errors="replace")
-        return None
-
-    def _dispatch(self) -> Message | None:
+        text = b"".join(self._rest)
+        lines = text.splitlines()
+        self._rest = []
+        # A trailing CR may be the first half of a CRLF, so its line too is held back until the next chunk.
+        if text[-1] != _LF:
+            self._rest.append(lines.pop() + (b"\r" if text[-1] == _CR else b""))
+        messages = []
         data = self._data
-        event = self._event
-        self._data = []
-        self._event = ""
-        return Message(event or "message", b"\n".join(data), self._last_id) if data else None
+        for line in lines:
+            if not line:
+                if data:
+                    messages.append(Message(self._event or "message", b"\n".join(data), self._last_id))
+                    data.clear()
+                self._event = ""
+                continue
+            name, _, value = line.partition(b":")
+            if name == b"data":
+                data.append(value.removeprefix(b" "))
+            elif name == b"id" and _NUL not in value:
+                self._last_id = value.removeprefix(b" ").decode("utf-8", "replace")
+            elif name == b"event":
+                self._event = value.removeprefix(b" ").decode("utf-8", "replace")
+        return messages

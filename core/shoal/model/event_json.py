@@ -23,8 +23,8 @@ _EMPTY_OBJECT = Raw(b"{}")
 _EMPTY_LIST = Raw(b"[]")
 _EPOCH = datetime.fromtimestamp(0, UTC)
 _MICROSECOND = timedelta(microseconds=1)
-_recent_timestamp = lru_cache(maxsize=1)(timestamp)
-"""Caches the last formatted timestamp, because events that were stored together share one."""
+_recent_timestamp = lru_cache(maxsize=4)(timestamp)
+"""Caches the last formatted timestamps, because events that were stored or measured together share one."""
 
 # -- written by the server -------------------------------------------------------------------------
 
@@ -78,8 +78,11 @@ def event(recorded: Event, media: str) -> RecordedEvent:
     return event_as(RecordedEvent, recorded, media)
 
 
-def event_as(shape: type[E], recorded: Event, media: str, **more: Any) -> E:
-    """Convert an event for a response, as an instance of the class `shape` with the extra fields in `more`."""
+def event_as(shape: type[E], recorded: Event, media: str, *, timed: bool = False, **more: Any) -> E:
+    """Convert an event for a response, as an instance of the class `shape` with the extra fields in `more`.
+
+    If it is `timed`, it has `clock_time` even where that equals `timestamp`.
+    """
     # This runs for every event that is read, so it avoids keyword arguments and the properties of `Event`.
     if recorded.content_type is None and recorded.metadata_type is None and media != CBOR:
         data = Raw(recorded.data_raw)
@@ -89,13 +92,13 @@ def event_as(shape: type[E], recorded: Event, media: str, **more: Any) -> E:
     elif recorded.metadata_type == LOST_MARK:
         # A placeholder is stored with `LOST_MARK` in place of a media type. A response says `lost` instead.
         unmarked = msgspec.structs.replace(recorded, metadata_type=None)
-        return event_as(shape, unmarked, media, lost=True, **more)
+        return event_as(shape, unmarked, media, timed=timed, lost=True, **more)
     else:
         data, data_base64 = _payload(recorded.data_raw, recorded.content_type, media)
         metadata, metadata_base64 = _metadata(recorded, media)
     tags: Any = _EMPTY_LIST if recorded.tags_raw is None else Raw(recorded.tags_raw)
     epoch_us = recorded.epoch_us
-    clock_us = recorded.clock_raw
+    clock_us = epoch_us if recorded.clock_raw is None else recorded.clock_raw
     return shape(
         recorded.stream_id,
         recorded.version,
@@ -111,7 +114,7 @@ def event_as(shape: type[E], recorded: Event, media: str, **more: Any) -> E:
         data_base64,
         metadata,
         metadata_base64,
-        UNSET if clock_us is None or clock_us == epoch_us else timestamp(clock_us),
+        _recent_timestamp(clock_us) if timed or clock_us != epoch_us else UNSET,
         **more,
     )
 
@@ -278,28 +281,32 @@ def event_fields(event: Event) -> dict[str, Any]:
 
     A CBOR payload appears both decoded and in base64, because JSON cannot distinguish byte strings from text.
     """
-    payloads = (
-        ("data_base64", event.data_raw, event.content_type),
-        ("metadata_base64", event.metadata_raw, event.metadata_type),
-    )
-    return {
+    # This runs for every event that is printed, so it avoids the properties of `Event`.
+    content_type = event.content_type
+    is_lost = event.metadata_type == LOST_MARK
+    name, data = _printed(event.data_raw, content_type)
+    fields = {
         "stream_id": event.stream_id,
         "version": event.version,
         "position": event.position,
-        "event_id": event.event_id,
+        "event_id": unpack(event.id_raw),
         "event_type": event.event_type,
-        **printed_payload(event.data_raw, event.content_type),
+        name: data,
         "metadata": _printed_metadata(event.metadata_raw, event.metadata_type),
-        "tags": event.tags,
+        "tags": _EMPTY_LIST if event.tags_raw is None else Raw(event.tags_raw),
         "epoch_us": event.epoch_us,
-        "timestamp": event.timestamp,
-        "clock_time": event.clock_time,
-        "data_content_type": event.data_content_type,
-        "metadata_content_type": event.metadata_content_type,
-        **({"lost": True} if event.lost else {}),
-    } | {
-        name: b64encode(raw).decode() for name, raw, content_type in payloads if raw and content_type == CBOR
+        "timestamp": _recent_timestamp(event.epoch_us),
+        "clock_time": _recent_timestamp(event.epoch_us if event.clock_raw is None else event.clock_raw),
+        "data_content_type": content_type or JSON,
+        "metadata_content_type": JSON if is_lost else event.metadata_type or JSON,
     }
+    if is_lost:
+        fields["lost"] = True
+    if content_type == CBOR and event.data_raw:
+        fields["data_base64"] = b64encode(event.data_raw).decode()
+    if event.metadata_type == CBOR and event.metadata_raw:
+        fields["metadata_base64"] = b64encode(event.metadata_raw).decode()
+    return fields
 
 
 def snapshot_fields(snapshot: Snapshot) -> dict[str, Any]:
@@ -316,14 +323,18 @@ def snapshot_fields(snapshot: Snapshot) -> dict[str, Any]:
 
 def printed_payload(raw: bytes, content_type: str | None) -> dict[str, Any]:
     """Return a dict with the payload under `data` if it is JSON or CBOR, and under `data_base64` otherwise."""
-    if content_type in {None, JSON}:
-        return {"data": Raw(raw)}
+    return dict([_printed(raw, content_type)])
+
+
+def _printed(raw: bytes, content_type: str | None) -> tuple[str, Any]:
+    if content_type is None or content_type == JSON:
+        return "data", Raw(raw)
     if content_type == CBOR:
         import cbor2
 
-        return {"data": cbor2.loads(raw)}
-    return {"data_base64": b64encode(raw).decode()}
+        return "data", cbor2.loads(raw)
+    return "data_base64", b64encode(raw).decode()
 
 
 def _printed_metadata(raw: bytes | None, content_type: str | None) -> Any:
-    return {} if raw is None else printed_payload(raw, content_type)["data"]
+    return {} if raw is None else _printed(raw, content_type)[1]

@@ -193,6 +193,8 @@ def one_line(text: str) -> str:
 
 def visible(name: str) -> str:
     """Escape unprintable characters and backslashes in `name`, so that different names never look the same."""
+    if name.isprintable() and "\\" not in name:
+        return name
     return "".join(char if char.isprintable() and char != "\\" else repr(char)[1:-1] for char in name)
 
 

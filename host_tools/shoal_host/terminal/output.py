@@ -10,7 +10,7 @@ import shutil
 import sys
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import datetime
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -43,30 +43,40 @@ def value_text(value: object) -> str:
     return value if isinstance(value, str) else json_document(value).decode()
 
 
+def print_json_lines(values: Iterable[Any]) -> None:
+    """Print JSON documents, each on one line, with one write."""
+    click.echo(b"".join([json_document(value) + b"\n" for value in values]), nl=False)
+
+
 def brief_payload(raw: bytes, content_type: str | None) -> str:
     """Return a payload on one line, escaped for a terminal."""
-    if content_type not in {None, JSON, CBOR}:
-        return f"<{len(raw)} bytes, {one_line(content_type or '')}>"
-    text = raw if content_type != CBOR else json_document(printed_payload(raw, content_type)["data"])
+    if content_type == CBOR:
+        raw = json_document(printed_payload(raw, content_type)["data"])
+    elif content_type is not None and content_type != JSON:
+        return f"<{len(raw)} bytes, {one_line(content_type)}>"
+    if (text := raw.decode("utf-8", "replace")).isprintable():
+        return text
     # Replacing line ends and tabs with spaces is safe, because JSON allows them only between tokens.
-    return escape_controls(b" ".join(text.splitlines()).replace(b"\t", b" ").decode("utf-8", "replace"))
+    return escape_controls(b" ".join(raw.splitlines()).replace(b"\t", b" ").decode("utf-8", "replace"))
 
 
 def local_time(epoch_us: int) -> str:
     """Format `epoch_us` as a local date and time, to the millisecond."""
-    seconds, microseconds = divmod(epoch_us, 1_000_000)
     try:
-        when = datetime.fromtimestamp(seconds, UTC).astimezone().replace(microsecond=microseconds)
+        when = datetime.fromtimestamp(epoch_us // 1_000_000)  # noqa: DTZ006 - the local time is wanted
     except (ValueError, OverflowError, OSError):  # outside the years 1 to 9999, or 1970 to 3000 on Windows
         return timestamp(min(max(epoch_us, EARLIEST_US), LATEST_US))
-    return when.isoformat(" ", "milliseconds")[:23]
+    return f"{when.isoformat(' ')}.{epoch_us // 1_000 % 1_000:03d}"
 
 
-def print_event(event: Event) -> None:
-    """Print an event's time, stream, version, type and data on one line."""
-    place = f"{visible(event.stream_id)}@{event.version}"
-    payload = "(lost to damage)" if event.lost else brief_payload(event.data_raw, event.content_type)
-    click.echo(f"{local_time(event.clock_us)}  {place}  {visible(event.event_type)}  {payload}")
+def print_events(events: Iterable[Event]) -> None:
+    """Print a line for each event, with its time, stream, version, type and data, in one write."""
+    lines = [
+        f"{local_time(event.clock_us)}  {visible(event.stream_id)}@{event.version}  {visible(event.event_type)}  "
+        f"{'(lost to damage)' if event.lost else brief_payload(event.data_raw, event.content_type)}\n"
+        for event in events
+    ]
+    click.echo("".join(lines), nl=False)
 
 
 def print_verbatim(text: str) -> None:

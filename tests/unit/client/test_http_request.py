@@ -19,7 +19,7 @@ from shoal.client import RetryPolicy
 from shoal.client.http_messages import HttpRequest
 from shoal.client.http_request import HttpExchange
 from shoal.errors import BodyTooLarge, OutcomeUnknown, ShuttingDown, TooBusy
-from shoal.system.aiohttp_private import paired_session
+from shoal.system.aiohttp_pairing import paired_session
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fakes.tcp_server import tcp_server
 from tests.support.fixtures.clients import Clients

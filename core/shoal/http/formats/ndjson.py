@@ -19,7 +19,7 @@ from shoal.errors import DatabaseCorrupt
 from shoal.http.protocol import negotiation, preconditions, problems
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.pacing import LARGE_BYTES, STREAMED_PAGE_BYTES, ResponseDropped, write_parts
-from shoal.model import event_json
+from shoal.model.event_json import RecordedEvent, event_as
 from shoal.types import JSON, Direction
 
 _PAGE: Final = 1000
@@ -28,11 +28,7 @@ _encode: Final = msgspec.json.Encoder().encode
 
 def one_line(document: bytes) -> bytes:
     """Put a JSON document on one line. This is safe, because line breaks in JSON occur only between tokens."""
-    return (
-        document.replace(b"\n", b" ").replace(b"\r", b" ")
-        if b"\n" in document or b"\r" in document
-        else document
-    )
+    return document.replace(b"\n", b" ").replace(b"\r", b" ")
 
 
 @asynccontextmanager
@@ -111,7 +107,7 @@ async def _read(
     )
     lines = io.BytesIO()  # uses half the memory of joining a list of lines
     for event in page.events:
-        lines.write(one_line(_encode(event_json.event(event, JSON))))
+        lines.write(one_line(_encode(event_as(RecordedEvent, event, JSON))))
         lines.write(b"\n")
     size = lines.tell()
     # If the encoded page does not fit the budget, only the first one can be refused. A later one is charged anyway.

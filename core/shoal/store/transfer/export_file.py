@@ -179,7 +179,7 @@ class Writer:
         self.events = 0
         self._compression = compression
         self._check = 0
-        self._pieces: list[bytes | memoryview] = []
+        self._pieces: list[bytes] = []
         self._more_fields = b""
         """What the next line gets after its own fields."""
         self._add_line(header)
@@ -188,7 +188,7 @@ class Writer:
         """Return the next part of the file. Raises InvalidRequest if an item is too large for a line."""
         for item in items:
             if not isinstance(item, Beginning):
-                self._add_line(_placeholder(item) if item.lost else _shown(item))
+                self._add_line(_shown(item))
                 self.events += 1
             elif item.recreated:
                 self._more_fields = b',"recreated":true'
@@ -228,28 +228,25 @@ class Writer:
 
     def _add_line(self, value: object) -> None:
         # JSON has line breaks only between tokens, where a space means the same.
-        text = _encode(value).replace(b"\n", b" ").replace(b"\r", b" ")
-        # Leave off the closing brace, which `_LINE_END` puts back after the field `check`.
-        fields = memoryview(text)[:-1]  # a view, because an event may have megabytes
-        more, self._more_fields = self._more_fields, b""
-        if len(fields) + len(more) + _CHECK_BYTES > LINE_BYTES:
+        # The closing brace is left off, and `_LINE_END` puts it back after the field `check`.
+        fields = _encode(value)[:-1].replace(b"\n", b" ").replace(b"\r", b" ") + self._more_fields
+        self._more_fields = b""
+        if len(fields) + _CHECK_BYTES > LINE_BYTES:
             raise InvalidRequest(
                 f"an event or snapshot exceeds the {LINE_BYTES:,} bytes that a line of an export may have: "
                 "use `shoal backup` instead"
             )
-        self._check = crc32(more, crc32(fields, self._check))
-        self._pieces += fields, more, _LINE_END % self._check
+        self._check = crc32(fields, self._check)
+        self._pieces += fields, _LINE_END % self._check
 
 
-def _shown(event: Event) -> event_json.RecordedEvent:
-    """Return the event in the form that HTTP responses use, but always include its `clock_time`."""
-    shown = event_json.event(event, JSON)
-    return msgspec.structs.replace(shown, clock_time=shown.timestamp) if shown.clock_time is UNSET else shown
-
-
-def _placeholder(event: Event) -> dict[str, Any]:
-    """Return the fields of a placeholder's line. Releases that would take it for an event refuse its first field."""
-    fields = msgspec.structs.asdict(_shown(event))
+def _shown(event: Event) -> object:
+    """Return the fields of an event's line: those of an HTTP response, but always with `clock_time`."""
+    shown = event_json.event_as(event_json.RecordedEvent, event, JSON, timed=True)
+    if shown.lost is UNSET:
+        return shown
+    # Releases that would take a placeholder for an event refuse its first field.
+    fields = msgspec.structs.asdict(shown)
     return {"shoal": None} | {name: value for name, value in fields.items() if value is not UNSET}
 
 

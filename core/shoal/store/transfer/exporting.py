@@ -176,9 +176,9 @@ class Export:
             "", self._selection.stream_pattern, after or None, PAGE, consistency=self._consistency
         )
         # These are the stream patterns to which the caller's access token is limited.
-        granted = [*map(compile_wildcard, scope_of(self._selection) or ("*",))]
+        granted = [*map(compile_wildcard, scope_of(self._selection) or ())]
         return [
-            each for each in page.streams if any(matches(each.stream_id) for matches in granted)
+            each for each in page.streams if not granted or any(matches(each.stream_id) for matches in granted)
         ], page.next
 
     async def pages(self) -> AsyncGenerator[list[Event | Beginning], None]:
@@ -223,22 +223,27 @@ class Export:
 
     def _exported(self, page: list[Event]) -> tuple[list[Event], list[int]]:
         """Return the events to export, and the indexes of those that may be the first after removed ones."""
-        events: list[Event] = []
+        events = [
+            event
+            for event in page
+            # A lost event of a system stream could have been in any of the exported streams.
+            if event.position <= self.head and (not event.stream_id.startswith(SYSTEM_PREFIX) or event.lost)
+        ]
+        # The packed record is slow, so it is used once for each stream of the page. `swap` records the version that
+        # the stream reaches here, and returns the previous one, or None if it knows none.
+        reached = {event.stream_id: event.version for event in events}
+        swap = self._last_versions.swap
+        lasts = {name: swap(name, version) for name, version in reached.items() if not name.startswith(SYSTEM_PREFIX)}
         doubtful = []
-        for event in page:
-            if event.position > self.head:
+        for at, event in enumerate(events):
+            if (stream_id := event.stream_id) not in lasts:
                 continue
-            if event.stream_id.startswith(SYSTEM_PREFIX):
-                if event.lost:  # the lost event could have been in any of the exported streams
-                    events.append(event)
-                continue
-            # `swap` records this version and returns the previous one, or None if it knows none.
-            last = self._last_versions.swap(event.stream_id, event.version)
+            last = lasts[stream_id]
+            lasts[stream_id] = event.version
             if last is None and event.version > 0:
-                doubtful.append(len(events))
+                doubtful.append(at)
             elif last is not None and self._whole_streams and event.version != last + 1:
-                raise _removed(event.stream_id)
-            events.append(event)
+                raise _removed(stream_id)
         return events, doubtful
 
     def _as_first(self, event: Event) -> FirstEvent:

@@ -70,7 +70,7 @@ class SavedListing:
     async def add(self, page: Sequence[StreamInfo]) -> None:
         """Save the next page."""
         self._sizes.append(
-            await asyncio.to_thread(lambda: self._file.write(zlib.compress(msgpack.encode(page))))
+            await asyncio.to_thread(lambda: self._file.write(zlib.compress(msgpack.encode(page), 1)))
         )
 
     async def streams(self) -> AsyncGenerator[StreamInfo, None]:

@@ -49,7 +49,7 @@ def watch(
     print_live(target, lambda store: _selected(store, name, begin), count, as_json=as_json)
 
 
-async def _selected(store: Store, name: str, begin: str | int | None) -> AsyncIterator[Event]:
+async def _selected(store: Store, name: str, begin: str | int | None) -> AsyncIterator[list[Event]]:
     """Yield the subscription's events, starting after `begin`, or after the checkpoint if `begin` is None."""
     subscription = await store.subscriptions.get(name)
     definition = Definition(subscription.type, _encode(subscription.selector), subscription.start_from)
@@ -59,9 +59,8 @@ async def _selected(store: Store, name: str, begin: str | int | None) -> AsyncIt
         # "end" becomes None, which follows only new events.
         after = begin if isinstance(begin, int) else {"beginning": 0}.get(begin)
     # The node applies what its indexes can evaluate. `residual` tests the rest of the selector here.
-    async for event in live_events(store, selector.selection, after, selector.stream_id):
-        if selector.residual is None or selector.residual(_row(event)):
-            yield event
+    async for events in live_events(store, selector.selection, after, selector.stream_id):
+        yield [event for event in events if selector.residual is None or selector.residual(_row(event))]
 
 
 def _row(event: Event) -> Row:

@@ -4,23 +4,26 @@ from __future__ import annotations
 
 import os
 import sys
+from bisect import bisect_left
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from dataclasses import replace
+from operator import attrgetter
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, Final, Self, cast
 
 import click
 
 from shoal.errors import BeginningRemoved, StreamNotFound
 from shoal.model.event_json import event_fields
 from shoal.store.api import Store
+from shoal.store.common.tails import BatchedTail
 from shoal.types import MAX_VERSION, CaughtUp, Event, EventFilter
 from shoal_host.arguments.csv_format import bom_option
 from shoal_host.arguments.options import Target, with_options, with_store
 from shoal_host.event_files.csv_export import EventTable
 from shoal_host.terminal.listings import JsonList, most
-from shoal_host.terminal.output import note, note_connection, print_event, print_json, print_verbatim
+from shoal_host.terminal.output import note, note_connection, print_events, print_json_lines, print_verbatim
 
 PAGE: Final = 1_000
 ON_TERMINAL: Final = 100
@@ -79,8 +82,7 @@ class EventOutput:
         elif self._as_csv:
             self._table.take(events)
         else:
-            for event in events:
-                print_event(event)
+            print_events(events)
 
     def finish(self, document: dict[str, Any], more: str | None) -> None:
         """Print the collected events. With --json, `document` has the other fields.
@@ -113,19 +115,19 @@ def note_gap(position: int) -> None:
 
 
 def print_live(
-    target: Target, events: Callable[[Store], AsyncIterator[Event]], count: int | None, *, as_json: bool
+    target: Target, batches: Callable[[Store], AsyncIterator[list[Event]]], count: int | None, *, as_json: bool
 ) -> None:
     """Print events one per line as they arrive, until Ctrl-C or until `count` are printed."""
 
     async def follow(store: Store) -> None:
-        printed = 0
-        async for event in events(store):
+        left = count or MAX_VERSION
+        async for events in batches(store):
             if as_json:
-                print_json(event_fields(event))
+                print_json_lines(map(event_fields, events[:left]))
             else:
-                print_event(event)
-            printed += 1
-            if printed == count:
+                print_events(events[:left])
+            left -= len(events)
+            if left <= 0:
                 return
 
     with_store(target if as_json else replace(target, on_tail=note_connection), follow)
@@ -133,8 +135,8 @@ def print_live(
 
 async def live_events(
     store: Store, selection: EventFilter, after: int | None, stream_id: str | None
-) -> AsyncIterator[Event]:
-    """Yield the remaining events after a position, and new ones as they arrive. Tell the user of each gap."""
+) -> AsyncIterator[list[Event]]:
+    """Yield the remaining events after a position, and new ones, in batches as they arrive. Tell of each gap."""
     streams = store.streams
     # A tail from the beginning accepts the gaps that there are, so the user must learn of them here.
     wants_all = after == 0 and selection.since is None
@@ -151,10 +153,12 @@ async def live_events(
     while True:
         try:
             async with streams.tail(selection, after, stream_id, allow_removed=bool(gap_end)) as items:
-                async for item in items:
-                    after = item.position
-                    if not isinstance(item, CaughtUp):
-                        yield item
+                async for first in items:
+                    batch = [first, *cast("BatchedTail", items).rest_of_batch()]
+                    if gap_end:
+                        del batch[bisect_left(batch, gap_end, key=attrgetter("position")) + 1 :]
+                    after = batch[-1].position
+                    yield [item for item in batch if not isinstance(item, CaughtUp)]
                     if gap_end and after >= gap_end:
                         gap_end = 0
                         break

@@ -74,14 +74,13 @@ def tail(
 
 async def _events(
     store: Store, selection: EventFilter, stream_id: str | None, after: int | None, last: int
-) -> AsyncIterator[Event]:
+) -> AsyncIterator[list[Event]]:
     """Yield the requested past events and then new events as they arrive, without a gap between the two."""
     if after is None and selection.since is None:
         events, after = await _latest(store, selection, stream_id, last)
-        for event in events:
-            yield event
-    async for event in live_events(store, selection, after, stream_id):
-        yield event
+        yield events
+    async for events in live_events(store, selection, after, stream_id):
+        yield events
 
 
 async def _latest(

@@ -14,7 +14,7 @@ from yarl import URL
 from shoal.base.portable.sockets import reset_at_close
 from shoal.base.silence import PIECE_BYTES, moved, pieces
 from shoal.base.transports import abort
-from shoal.system.aiohttp_private import paired_session
+from shoal.system.aiohttp_pairing import paired_session
 
 
 class _Connector(aiohttp.TCPConnector):

@@ -181,9 +181,7 @@ class MqttBroker:
         return _NOT_IN_TOPICS.sub(lambda found: quote(found[0]), topic)
 
     def _payload(self, event: Event) -> bytes:
-        shown = event_json.event_as(_Published, event, JSON, origin=self._origin)
-        # `event_as` omits `clock_time` if it equals `timestamp`, but a published message always has it.
-        return msgspec.json.encode(msgspec.structs.replace(shown, clock_time=event.clock_time))
+        return msgspec.json.encode(event_json.event_as(_Published, event, JSON, timed=True, origin=self._origin))
 
     async def close(self) -> None:
         for task in self._idling:
