@@ -13,6 +13,7 @@ import msgspec
 from shoal.base.text import escape_formulas
 
 _encode: Final = msgspec.json.Encoder(decimal_format="number").encode
+_AS_THEY_ARE: Final = frozenset({int, float, Decimal, type(None)})
 
 
 class CsvWriter:
@@ -33,7 +34,7 @@ class CsvWriter:
 
     def add(self, row: Iterable[object]) -> None:
         """Add a row. None is an empty cell, and what is neither a number nor a string is written as JSON."""
-        self._table.writerow(map(_cell, row))
+        self._table.writerow([cell if type(cell) in _AS_THEY_ARE else _cell(cell) for cell in row])
 
     def take(self) -> str:
         """Return the text since the last call."""
@@ -44,7 +45,9 @@ class CsvWriter:
 
 
 def _cell(value: object) -> object:
-    if value is None or (isinstance(value, (int, float, Decimal)) and not isinstance(value, bool)):
+    if isinstance(value, str):
+        return escape_formulas(value)
+    if isinstance(value, (int, float, Decimal)) and not isinstance(value, bool):
         return value
     return escape_formulas(as_text(value))
 

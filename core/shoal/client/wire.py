@@ -27,7 +27,7 @@ from shoal.client.selections import UNLIMITED
 from shoal.errors import InternalError, InvalidRequest
 from shoal.model import append_frames
 from shoal.model.encoding.values import encode_value
-from shoal.model.event_json import ReadEvent, ReadSnapshot, microseconds
+from shoal.model.event_json import ReadEvent, ReadSnapshot, SentEvent, microseconds
 from shoal.model.machine.commands import ProposedEvent, Write
 from shoal.model.machine.subscription_options import in_effect
 from shoal.model.time.timestamps import YEAR_US
@@ -67,7 +67,10 @@ class ReadDelivered(ReadEvent, kw_only=True):
 
     def event(self) -> Delivered:
         """Convert to a `Delivered` event, without decoding the payload."""
-        return self._as(Delivered, lease=self.lease, attempt=self.attempt)
+        made = self._as(Delivered)
+        made.lease = self.lease
+        made.attempt = self.attempt
+        return made
 
 
 class ReadParked(ReadEvent, kw_only=True):
@@ -79,7 +82,11 @@ class ReadParked(ReadEvent, kw_only=True):
 
     def event(self) -> ParkedEvent:
         """Convert to a `ParkedEvent`, without decoding the payload."""
-        return self._as(ParkedEvent, reason=self.reason, attempts=self.attempts, replaying=self.replaying)
+        made = self._as(ParkedEvent)
+        made.reason = self.reason
+        made.attempts = self.attempts
+        made.replaying = self.replaying
+        return made
 
 
 class StreamEvents(msgspec.Struct):
@@ -100,6 +107,13 @@ class AllEvents(msgspec.Struct):
     next: int
     removed_through: int | None = None
     removals: int = 0
+
+
+class SentEvents(msgspec.Struct):
+    """A page of events from all streams that are only passed on."""
+
+    events: list[SentEvent]
+    next: int
 
 
 class Snapshots(msgspec.Struct):

@@ -7,7 +7,7 @@ payloads as CBOR values, and other payloads as byte strings.
 from __future__ import annotations
 
 from base64 import b64encode
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Annotated, Any, TypeVar
 
@@ -21,8 +21,9 @@ from shoal.types import CBOR, JSON, LOST_MARK, Event, Snapshot, timestamp
 _LAZY_BYTES = 128
 _EMPTY_OBJECT = Raw(b"{}")
 _EMPTY_LIST = Raw(b"[]")
+_ABSENT: Any = UNSET
+"""The default of a field of the type `Raw`, which no union may include."""
 _EPOCH = datetime.fromtimestamp(0, UTC)
-_MICROSECOND = timedelta(microseconds=1)
 _recent_timestamp = lru_cache(maxsize=4)(timestamp)
 """Caches the last formatted timestamps, because events that were stored or measured together share one."""
 
@@ -215,11 +216,12 @@ class ReadEvent(ReadPayload):
 
     def event(self) -> Event:
         """Convert to an `Event`, without decoding the payload."""
-        plain = self.data_base64 is None and self.metadata_base64 is None and self.clock_time is None
-        if self.lost or not (plain and self.data_content_type == self.metadata_content_type == JSON):
-            return self._as(Event)
-        # Fast path for plain JSON events: calling `_as(Event)` would take twice as long.
-        return Event(
+        return self._as(Event)
+
+    def _as(self, kind: type[EventT]) -> EventT:
+        """Return the event as an object of the class `kind`. The caller sets that class's additional fields."""
+        # This runs for every event that is read. Positional arguments are several times faster than keywords.
+        made = kind(
             self.stream_id,
             self.version,
             self.position,
@@ -232,28 +234,24 @@ class ReadEvent(ReadPayload):
             None,
             None if self.tags == _EMPTY_LIST else bytes(self.tags),
         )
-
-    def _as(self, kind: type[EventT], **more: Any) -> EventT:
-        """The event as an object of the class `kind`, whose additional fields are in `more`."""
-        data, content_type, metadata, metadata_type = self.raw()
-        # Positional arguments are several times faster than keywords.
-        made = kind(
-            self.stream_id,
-            self.version,
-            self.position,
-            self.event_id,
-            self.event_type,
-            self.epoch_us,
-            data,
-            content_type,
-            metadata,
-            LOST_MARK if self.lost else metadata_type,
-            None if self.tags == _EMPTY_LIST else bytes(self.tags),
-            **more,
-        )
+        is_json = self.data_content_type == self.metadata_content_type == JSON
+        if not (is_json and self.data_base64 is None and self.metadata_base64 is None):
+            made.data_raw, made.content_type, made.metadata_raw, made.metadata_type = self.raw()
+        if self.lost:
+            made.metadata_type = LOST_MARK
         if self.clock_time is not None:
             made.clock_raw = microseconds(self.clock_time)
         return made
+
+
+class SentEvent(RecordedEvent, frozen=False):
+    """An event in a JSON response that is only passed on. Encoding it gives the text that the node has sent."""
+
+    tags: Raw
+    data: Raw = _ABSENT
+    data_base64: bytes | UnsetType = UNSET  # type: ignore[assignment]
+    metadata: Raw = _ABSENT
+    metadata_base64: bytes | UnsetType = UNSET  # type: ignore[assignment]
 
 
 class ReadSnapshot(ReadPayload):
@@ -270,7 +268,10 @@ class ReadSnapshot(ReadPayload):
 
 def microseconds(time: datetime) -> int:
     """Convert a timestamp from a response to microseconds since 1970."""
-    return (time - _EPOCH) // _MICROSECOND
+    since = time - _EPOCH
+    return (
+        since.days * 86_400 + since.seconds
+    ) * 1_000_000 + since.microseconds  # twice as fast as a division
 
 
 # -- printed by commands ---------------------------------------------------------------------------

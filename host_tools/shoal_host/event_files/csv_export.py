@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
@@ -14,11 +14,11 @@ import msgspec
 
 from shoal.base.csv_text import CsvWriter
 from shoal.base.decimals import exact_value
-from shoal.base.tagged import Overwrite, Sum, read_tag
+from shoal.base.tagged import read_tag
 from shoal.errors import InvalidRequest
-from shoal.model.event_json import event_fields
+from shoal.model.event_json import printed_payload
 from shoal.system.scratch import scratch_directory, scratch_error
-from shoal.types import Event
+from shoal.types import JSON, Event
 from shoal_host.terminal.atomic_file import unwritable
 
 OWN_COLUMNS: Final = ("time", "stream_id", "version", "event_type")
@@ -50,6 +50,8 @@ class EventTable:
 
     def __init__(self, output: Path | None = None) -> None:
         self.columns = dict.fromkeys(OWN_COLUMNS)
+        self.size = 0
+        """The number of rows."""
         self._output = output
         directory = scratch_directory() if output is None else output.parent
         self._rows = SpooledTemporaryFile(MEMORY_BYTES, dir=str(directory))  # noqa: SIM115 # closed with the table
@@ -64,13 +66,10 @@ class EventTable:
         lines = []
         for event in events:
             row = _row(event)
-            self.columns.update(dict.fromkeys(row))
-            if len(self.columns) > COLUMNS:
-                raise InvalidRequest(
-                    f"the events have more than {COLUMNS:,} different fields, which is too many for a table: "
-                    "use --json, or export to .jsonl"
-                )
+            if not row.keys() <= self.columns.keys():
+                self._add_columns(row)
             lines.append(_encode(row))
+        self.size += len(lines)
         block = zlib.compress(b"\n".join(lines), 1)
         try:
             self._rows.write(len(block).to_bytes(8) + block)
@@ -79,6 +78,14 @@ class EventTable:
             if self._output is None:
                 raise scratch_error(error.strerror) from error
             raise unwritable(self._output, error) from error
+
+    def _add_columns(self, names: Iterable[str]) -> None:
+        self.columns.update(dict.fromkeys(names))
+        if len(self.columns) > COLUMNS:
+            raise InvalidRequest(
+                f"the events have more than {COLUMNS:,} different fields, which is too many for a table: "
+                "use --json, or export to .jsonl"
+            )
 
     def rows(self) -> Iterator[tuple[dict[str, Any], int]]:
         """Yield the cells of each row by column, and the row's size in bytes."""
@@ -110,32 +117,40 @@ class EventTable:
 
 
 def _row(event: Event) -> dict[str, object]:
-    own = (event.clock_time, event.stream_id, event.version, event.event_type)
-    row = dict[str, object](zip(OWN_COLUMNS, own, strict=True))
+    row: dict[str, object] = {
+        "time": event.clock_time,
+        "stream_id": event.stream_id,
+        "version": event.version,
+        "event_type": event.event_type,
+    }
     if event.lost:
         return row | {LOST_COLUMN: True}
-    fields = event_fields(event)
-    data = fields.get("data", fields.get("data_base64"))
-    if isinstance(data, msgspec.Raw):
-        data = exact_value(bytes(data), None)
-    for name, value in _flat(data) if isinstance(data, Mapping) else (("data", data),):
-        column = name
+    if event.content_type is None or event.content_type == JSON:
+        data = exact_value(event.data_raw, None)
+    else:
+        (data,) = printed_payload(event.data_raw, event.content_type).values()
+    if type(data) is dict:
+        _add_fields(row, data, "")
+    else:
+        row["data"] = data
+    return row
+
+
+def _add_fields(row: dict[str, object], data: dict[Any, Any], before: str) -> None:
+    """Add a cell for each field of an object. Nested names become `outer.inner`, and `{"$sum": 3}` becomes 3."""
+    for key, given in data.items():
+        column = f"{before}{key}"
+        value = given
+        if type(given) is dict:
+            tag = read_tag(given)
+            value = given if tag is given else tag.value
+            if type(value) is dict and value:
+                _add_fields(row, value, f"{column}.")
+                continue
         # A field whose name is taken gets a prefix: `time` becomes `data.time`.
         while column in row or column == LOST_COLUMN:
             column = f"data.{column}"
         row[column] = value
-    return row
-
-
-def _flat(data: Mapping[Any, Any], before: str = "") -> Iterable[tuple[str, object]]:
-    """Yield an object's (name, value) pairs. Nested names become `outer.inner`, and `{"$sum": 3}` becomes 3."""
-    for key, tagged in data.items():
-        tag = read_tag(tagged)
-        value = tag.value if isinstance(tag, (Sum, Overwrite)) else tagged
-        if isinstance(value, Mapping) and value:
-            yield from _flat(value, f"{before}{key}.")
-        else:
-            yield f"{before}{key}", value
 
 
 def unescape_formulas(cell: str) -> str:

@@ -53,7 +53,9 @@ def write_parquet(
     beyond_doubles: set[str] = set()
     for row, _ in table.rows():
         for name, value in row.items():
-            if value is not None:
+            if type(value) is float:  # Most cells are, and `_kind` is slow.
+                kinds[name].add("float")
+            elif value is not None:
                 kinds[name].add(kind := _kind(value))
                 if kind not in _DOUBLES and name not in beyond_doubles and _misfit(value) is not None:
                     beyond_doubles.add(name)
@@ -198,7 +200,7 @@ def _column(
     elif field.name == LOST_COLUMN:
         values = [*map(bool, values)]  # with nulls, SQL's `WHERE NOT "$lost"` would select no row
     elif field.type == pa.float64():
-        values = [*map(_double, values)]
+        values = [value if type(value) is float else _double(value) for value in values]
     elif field.type == pa.int64():
         values = [value if type(value) is int else None for value in values]
     elif field.type == pa.string():

@@ -7,17 +7,17 @@ import os
 from base64 import b64decode, b64encode
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO, Final
-
-from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+from typing import TYPE_CHECKING, BinaryIO, Final
 
 from shoal.accel import crypto
 from shoal_host.terminal.atomic_file import make_private, new_file
 from shoal_host.terminal.exits import DAMAGED, USAGE, Failure, one_line
 from shoal_host.terminal.output import note
 from shoal_host.terminal.progress import ProgressBar
+
+# The functions import the library, because it is slow to load, and most exports are not signed.
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 _KEY_FILE_BYTES: Final = 16 * 1024
 _SIGNATURE_BYTES: Final = 64
@@ -30,6 +30,10 @@ def signature_path(file: Path) -> Path:
 
 def signing_key(path: Path) -> Ed25519PrivateKey:
     """Read a private key. If it is missing, create it, with its public half in PATH.pub. Raises Failure, OSError."""
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives import serialization
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
     if not path.exists():
         _create(path)
     with suppress(ValueError, TypeError, UnsupportedAlgorithm):
@@ -43,6 +47,9 @@ def signing_key(path: Path) -> Ed25519PrivateKey:
 
 
 def _create(path: Path) -> None:
+    from cryptography.hazmat.primitives import serialization
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
     key = Ed25519PrivateKey.generate()
     pem = serialization.Encoding.PEM
     public_path = path.with_name(f"{path.name}.pub")
@@ -87,6 +94,10 @@ def check_signature(path: Path, public_key: str) -> None:
 
 def _public_key(given: str) -> bytes:
     """Return the 32 bytes of a public key, which is given in PEM or base64, or as the name of a file with either."""
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives import serialization
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+
     text = _start_of(Path(given)) if os.path.isfile(given) else os.fsencode(given)  # noqa: PTH113 - Path raises for long text
     with suppress(ValueError, UnsupportedAlgorithm):
         if b"-----BEGIN" not in text:

@@ -7,7 +7,7 @@ import json
 import os
 import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final
 
@@ -184,6 +184,12 @@ def json_document(value: Any) -> bytes:
     except UnicodeEncodeError:
         document = json.dumps(value, default=str).encode()
     return escape_json_controls(document)
+
+
+def json_lines(values: Iterable[Any]) -> bytes:
+    """Return each of `values`, whose strings must be valid Unicode, as a line like that of `json_document`."""
+    # No JSON has a zero byte, so that marks the ends of the lines while all are escaped at once.
+    return escape_json_controls(b"\0".join([*map(_encode, values), b""])).replace(b"\0", b"\n")
 
 
 def one_line(text: str) -> str:

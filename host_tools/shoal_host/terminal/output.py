@@ -43,11 +43,6 @@ def value_text(value: object) -> str:
     return value if isinstance(value, str) else json_document(value).decode()
 
 
-def print_json_lines(values: Iterable[Any]) -> None:
-    """Print JSON documents, each on one line, with one write."""
-    click.echo(b"".join([json_document(value) + b"\n" for value in values]), nl=False)
-
-
 def brief_payload(raw: bytes, content_type: str | None) -> str:
     """Return a payload on one line, escaped for a terminal."""
     if content_type == CBOR:

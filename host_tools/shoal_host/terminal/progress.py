@@ -36,6 +36,7 @@ class ProgressBar:
         self._in_bytes = in_bytes
         self._monotonic = monotonic
         self._started = monotonic()
+        self._on_terminal = sys.stderr.isatty()
         self.done = 0
         self._shown: tuple[Progress, TaskID] | None = None
 
@@ -58,7 +59,7 @@ class ProgressBar:
             progress.update(task, completed=self.done)
 
     def _due(self) -> bool:
-        return sys.stderr.isatty() and self._monotonic() - self._started >= SHOW_AFTER_S
+        return self._on_terminal and self._monotonic() - self._started >= SHOW_AFTER_S
 
     def _show(self) -> tuple[Progress, TaskID]:
         from rich.console import Console

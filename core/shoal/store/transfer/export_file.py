@@ -179,26 +179,58 @@ class Writer:
         self.events = 0
         self._compression = compression
         self._check = 0
-        self._pieces: list[bytes] = []
-        self._more_fields = b""
-        """What the next line gets after its own fields."""
-        self._add_line(header)
+        self._header: list[object] = [header]
+        """The header, until the first part has taken it."""
+        self._is_recreated = False
+        """Whether the next event's line must say that its stream was recreated."""
 
-    def encode(self, items: Iterable[Event | Beginning]) -> bytes:
+    def encode(self, items: Iterable[Event | event_json.SentEvent | Beginning]) -> bytes:
         """Return the next part of the file. Raises InvalidRequest if an item is too large for a line."""
+        return self._part(self._lines(items))
+
+    def _lines(self, items: Iterable[Event | event_json.SentEvent | Beginning]) -> Iterator[object]:
+        """Yield the fields of each line. An event has those of an HTTP response, but always with `clock_time`."""
+        shown: event_json.RecordedEvent
         for item in items:
-            if not isinstance(item, Beginning):
-                self._add_line(_shown(item))
-                self.events += 1
+            if isinstance(item, event_json.SentEvent):
+                shown = item
+                if item.clock_time is UNSET:
+                    item.clock_time = item.timestamp
+            elif isinstance(item, Event):
+                shown = event_json.event_as(event_json.RecordedEvent, item, JSON, timed=True)
             elif item.recreated:
-                self._more_fields = b',"recreated":true'
+                self._is_recreated = True
+                continue
             else:
                 snapshot = item.snapshot and event_json.snapshot(item.snapshot, JSON)
                 place = {"stream_id": item.stream_id, "version": item.version}
-                self._add_line({"shoal": "beginning"} | place | {"snapshot": snapshot})
-        part = b"".join(self._pieces)
-        self._pieces = []
-        return self.compressed(part)
+                yield {"shoal": "beginning"} | place | {"snapshot": snapshot}
+                continue
+            self.events += 1
+            if shown.lost is True or self._is_recreated:
+                yield _marked(shown, recreated=self._is_recreated)
+                self._is_recreated = False
+            else:
+                yield shown
+
+    def _part(self, lines: Iterable[object]) -> bytes:
+        """Encode the lines, add their checksums, and compress them."""
+        pieces: list[bytes] = []
+        check = self._check
+        for text in map(_encode, chain(self._header, lines)):
+            # The closing brace is left off, and `_LINE_END` puts it back after the field `check`. JSON has line breaks
+            # only between tokens, where a space means the same.
+            fields = text[:-1].replace(b"\n", b" ").replace(b"\r", b" ")
+            if len(fields) + _CHECK_BYTES > LINE_BYTES:
+                raise InvalidRequest(
+                    f"an event or snapshot exceeds the {LINE_BYTES:,} bytes that a line of an export may have: "
+                    "use `shoal backup` instead"
+                )
+            check = crc32(fields, check)
+            pieces += fields, _LINE_END % check
+        self._header = []
+        self._check = check
+        return self.compressed(b"".join(pieces))
 
     def compressed(self, part: bytes) -> bytes:
         """Return whole lines in the file's compression. Raises InvalidRequest if its library is missing."""
@@ -223,31 +255,15 @@ class Writer:
         header, and is None if they are too many. `cut_short` has the streams whose last events were not selected.
         """
         deleted = deleted or DeletedStreams()
-        self._add_line(_End(self.events, deleted.names, deleted.unnamed, removed, [*cut_short]))
-        return self.encode(())
-
-    def _add_line(self, value: object) -> None:
-        # JSON has line breaks only between tokens, where a space means the same.
-        # The closing brace is left off, and `_LINE_END` puts it back after the field `check`.
-        fields = _encode(value)[:-1].replace(b"\n", b" ").replace(b"\r", b" ") + self._more_fields
-        self._more_fields = b""
-        if len(fields) + _CHECK_BYTES > LINE_BYTES:
-            raise InvalidRequest(
-                f"an event or snapshot exceeds the {LINE_BYTES:,} bytes that a line of an export may have: "
-                "use `shoal backup` instead"
-            )
-        self._check = crc32(fields, self._check)
-        self._pieces += fields, _LINE_END % self._check
+        return self._part([_End(self.events, deleted.names, deleted.unnamed, removed, [*cut_short])])
 
 
-def _shown(event: Event) -> object:
-    """Return the fields of an event's line: those of an HTTP response, but always with `clock_time`."""
-    shown = event_json.event_as(event_json.RecordedEvent, event, JSON, timed=True)
-    if shown.lost is UNSET:
-        return shown
+def _marked(shown: event_json.RecordedEvent, *, recreated: bool) -> dict[str, Any]:
+    """Return the fields of the line of a placeholder, or of the first event of a recreated stream."""
     # Releases that would take a placeholder for an event refuse its first field.
-    fields = msgspec.structs.asdict(shown)
-    return {"shoal": None} | {name: value for name, value in fields.items() if value is not UNSET}
+    fields: dict[str, Any] = {"shoal": None} if shown.lost is True else {}
+    fields |= {name: value for name, value in msgspec.structs.asdict(shown).items() if value is not UNSET}
+    return fields | {"recreated": True} if recreated else fields
 
 
 def _renamed_header(header: Header, renaming: Renaming) -> Header:

@@ -10,9 +10,9 @@ retention or scavenging has removed events from under it, it fails with Unavaila
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
-from typing import Final
+from typing import Final, TypeVar
 
 from msgspec import UNSET, UnsetType, json
 from msgspec.structs import replace
@@ -26,6 +26,7 @@ from shoal.errors import (
     Unavailable,
 )
 from shoal.model.encoding.names import SYSTEM_PREFIX
+from shoal.model.event_json import SentEvent
 from shoal.model.lost import LOST_TYPE
 from shoal.model.reads.query import scope_of
 from shoal.model.time.timestamps import parse_timestamp
@@ -52,6 +53,10 @@ from shoal.types import (
 )
 
 PAGE: Final = 1_000
+
+E = TypeVar("E", bound=Event | SentEvent)
+_Read = Callable[[EventFilter, int, int, Consistency | None, str | None], Awaitable[tuple[Sequence[E], int]]]
+"""Reads a page, with the arguments and the result of `Store._page_for_file`."""
 
 
 class Export:
@@ -178,16 +183,38 @@ class Export:
         # These are the stream patterns to which the caller's access token is limited.
         granted = [*map(compile_wildcard, scope_of(self._selection) or ())]
         return [
-            each for each in page.streams if not granted or any(matches(each.stream_id) for matches in granted)
+            each
+            for each in page.streams
+            if not granted or any(matches(each.stream_id) for matches in granted)
         ], page.next
 
-    async def pages(self) -> AsyncGenerator[list[Event | Beginning], None]:
+    def pages(self) -> AsyncGenerator[list[Event | Beginning], None]:
         """Yield the items to export, one page at a time.
 
         Raises Unavailable if retention or scavenging has removed the rest of a stream that was partly exported.
         """
+        return self._pages(self._read_events)
+
+    def pages_for_file(self) -> AsyncGenerator[list[Event | SentEvent | Beginning], None]:
+        """Like `pages`, but only for a `Writer`, because the events of a remote store stay as the node sent them."""
+        return self._pages(self._store._page_for_file)  # noqa: SLF001 - only for exports
+
+    async def _read_events(
+        self,
+        selection: EventFilter,
+        after: int,
+        count: int,
+        consistency: Consistency | None,
+        history: str | None,
+    ) -> tuple[Sequence[Event], int]:
+        page = await self._store.streams.read_events(
+            selection, after, count, consistency=consistency, history=history
+        )
+        return page.events, page.next
+
+    async def _pages(self, read: _Read[E]) -> AsyncGenerator[list[E | Beginning], None]:
         while self.position < self.head:
-            async with aclosing(self._next_page()) as parts:
+            async with aclosing(self._next_page(read)) as parts:
                 async for items in parts:
                     yield items
                     del items  # Otherwise the events would stay in memory while the next page is read.
@@ -197,14 +224,14 @@ class Export:
             self.removed_meanwhile, _ = await self._removed_names(self.removed)
             self.lacks_names = self.removed_meanwhile is None
 
-    async def _next_page(self) -> AsyncGenerator[list[Event | Beginning], None]:
+    async def _next_page(self, read: _Read[E]) -> AsyncGenerator[list[E | Beginning], None]:
         # Check the events' hashes, so that an event which damage has altered is not exported as sound.
         with copying():
-            page = await self._store.streams.read_events(
-                self._selection, self.position, PAGE, consistency=self._consistency, history=self._history
+            page, following = await read(
+                self._selection, self.position, PAGE, self._consistency, self._history
             )
-        events, doubtful = self._exported(page.events)
-        items: list[Event | Beginning] = []
+        events, doubtful = self._exported(page)
+        items: list[E | Beginning] = []
         done = 0
         while doubtful:
             if items:  # Their snapshots may be large, so they are passed on before more are fetched.
@@ -218,22 +245,27 @@ class Export:
                 items.append(events[at])
                 done = at + 1
             del doubtful[: len(starts)]
-        self.position = min(page.next, self.head)
+        self.position = min(following, self.head)
         yield [*items, *events[done:]]
 
-    def _exported(self, page: list[Event]) -> tuple[list[Event], list[int]]:
+    def _exported(self, page: Sequence[E]) -> tuple[list[E], list[int]]:
         """Return the events to export, and the indexes of those that may be the first after removed ones."""
         events = [
             event
             for event in page
             # A lost event of a system stream could have been in any of the exported streams.
-            if event.position <= self.head and (not event.stream_id.startswith(SYSTEM_PREFIX) or event.lost)
+            if event.position <= self.head
+            and (not event.stream_id.startswith(SYSTEM_PREFIX) or event.lost is True)
         ]
         # The packed record is slow, so it is used once for each stream of the page. `swap` records the version that
         # the stream reaches here, and returns the previous one, or None if it knows none.
         reached = {event.stream_id: event.version for event in events}
         swap = self._last_versions.swap
-        lasts = {name: swap(name, version) for name, version in reached.items() if not name.startswith(SYSTEM_PREFIX)}
+        lasts = {
+            name: swap(name, version)
+            for name, version in reached.items()
+            if not name.startswith(SYSTEM_PREFIX)
+        }
         doubtful = []
         for at, event in enumerate(events):
             if (stream_id := event.stream_id) not in lasts:
@@ -246,13 +278,13 @@ class Export:
                 raise _removed(stream_id)
         return events, doubtful
 
-    def _as_first(self, event: Event) -> FirstEvent:
+    def _as_first(self, event: Event | SentEvent) -> FirstEvent:
         # A filtered export may omit the stream's later events, so the exported snapshot must not cover those events.
         return FirstEvent(
             event.stream_id, event.version, self.head if self._whole_streams else event.position
         )
 
-    def _beginning(self, event: Event, start: Start) -> list[Beginning]:
+    def _beginning(self, event: Event | SentEvent, start: Start) -> list[Beginning]:
         """Return a `Beginning` if all events before `event` were removed from its stream, and otherwise nothing."""
         if start.recreated and start.begins_at is None:
             return [Beginning(event.stream_id, event.version, recreated=True)]

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractContextManager, aclosing, closing
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import BinaryIO, Final, NamedTuple
+from typing import BinaryIO, Final, NamedTuple, TypeVar
 
 import click
 from click.core import ParameterSource
@@ -18,7 +18,7 @@ from shoal.base.extras import install_command
 from shoal.base.futures import cancel_and_wait
 from shoal.base.portable.machine import require_posix
 from shoal.base.text import counted
-from shoal.store.transfer.export_file import SUFFIXES, Beginning, Compression, DeletedStreams, Header, Writer
+from shoal.store.transfer.export_file import SUFFIXES, Compression, DeletedStreams, Header, Writer
 from shoal.store.transfer.exporting import Export
 from shoal.types import MAX_VERSION, Event, EventFilter
 from shoal_host.arguments.csv_format import bom_option
@@ -26,6 +26,7 @@ from shoal_host.arguments.options import Target, examples, target_options
 from shoal_host.arguments.selection import pattern_option, type_option
 from shoal_host.arguments.times import When, since_option, until_option, warn_if_reversed
 from shoal_host.commands.data.export_sources import Source, from_backup, from_node
+from shoal_host.event_files import signatures
 from shoal_host.event_files.csv_export import LOST_COLUMN, OWN_COLUMNS, EventTable
 from shoal_host.event_files.deleted_streams import deleted_fields, deleted_notes
 from shoal_host.terminal.atomic_file import new_file
@@ -33,6 +34,8 @@ from shoal_host.terminal.exits import USAGE, Failure, one_line
 from shoal_host.terminal.output import note, print_json
 from shoal_host.terminal.progress import ProgressBar
 from shoal_host.terminal.signals import run_until_signalled
+
+T = TypeVar("T")
 
 _SUFFIXES: Final = (*SUFFIXES, ".csv", ".parquet")
 _WITHOUT_NAMES: Final = (
@@ -129,8 +132,6 @@ def export(
     With --json it prints one document: {"file", "events", "bytes", "signature"?, "public_key"?, "deleted_streams"?,
     "backup_made_at"?}.
     """
-    from shoal_host.event_files import signatures
-
     warn_if_reversed(since, until)
     suffix = _suffix(file)
     signature = signatures.signature_path(file)
@@ -250,7 +251,7 @@ async def _write_lines(
     async with source.open() as (store, omissions):
         job = Export(store, selection, after=after)
         writer = Writer(source.header(await _start(job)), compression)
-        await _read(job, lambda items: file.write(writer.encode(items)))
+        await _read(job, job.pages_for_file(), lambda items: file.write(writer.encode(items)))
         await asyncio.to_thread(file.write, writer.end(job.deleted, job.removed_meanwhile, job.cut_short))
         notes = _left_out(job) + await omissions(selection.stream_pattern, job.snapshots)
         if job.lacks_names:
@@ -262,9 +263,11 @@ async def _fill_table(source: Source, selection: EventFilter, after: int, table:
     async with source.open() as (store, omissions):
         job = Export(store, selection, after=after)
         await _start(job)
-        events = await _read(job, lambda items: table.take(item for item in items if isinstance(item, Event)))
+        await _read(
+            job, job.pages(), lambda items: table.take(item for item in items if isinstance(item, Event))
+        )
         notes = _left_out(job) + await omissions(selection.stream_pattern, 0)
-        return _Written(events, notes, job.deleted, source.backup_fields)
+        return _Written(table.size, notes, job.deleted, source.backup_fields)
 
 
 def _left_out(job: Export) -> list[str]:
@@ -280,13 +283,11 @@ async def _start(job: Export) -> Header:
         return await job.start(work.advance)
 
 
-async def _read(job: Export, take: Callable[[list[Event | Beginning]], object]) -> int:
-    events = 0
+async def _read(job: Export, pages: AsyncGenerator[T, None], take: Callable[[T], object]) -> None:
     with ProgressBar("exporting", total=job.head) as work:
-        async with aclosing(job.pages()) as pages:
+        async with aclosing(pages):
             items = await anext(pages, None)
             while items is not None:
-                events += sum(isinstance(item, Event) for item in items)
                 # Request the next page first, so that the node reads it while this page is written.
                 following = asyncio.ensure_future(anext(pages, None))
                 try:
@@ -295,4 +296,3 @@ async def _read(job: Export, take: Callable[[list[Event | Beginning]], object]) 
                 finally:
                     await cancel_and_wait(following)
                 work.advance(job.position - work.done)
-    return events

@@ -22,8 +22,9 @@ from shoal.types import MAX_VERSION, CaughtUp, Event, EventFilter
 from shoal_host.arguments.csv_format import bom_option
 from shoal_host.arguments.options import Target, with_options, with_store
 from shoal_host.event_files.csv_export import EventTable
+from shoal_host.terminal.exits import json_lines
 from shoal_host.terminal.listings import JsonList, most
-from shoal_host.terminal.output import note, note_connection, print_events, print_json_lines, print_verbatim
+from shoal_host.terminal.output import note, note_connection, print_events, print_verbatim
 
 PAGE: Final = 1_000
 ON_TERMINAL: Final = 100
@@ -115,7 +116,11 @@ def note_gap(position: int) -> None:
 
 
 def print_live(
-    target: Target, batches: Callable[[Store], AsyncIterator[list[Event]]], count: int | None, *, as_json: bool
+    target: Target,
+    batches: Callable[[Store], AsyncIterator[list[Event]]],
+    count: int | None,
+    *,
+    as_json: bool,
 ) -> None:
     """Print events one per line as they arrive, until Ctrl-C or until `count` are printed."""
 
@@ -123,7 +128,7 @@ def print_live(
         left = count or MAX_VERSION
         async for events in batches(store):
             if as_json:
-                print_json_lines(map(event_fields, events[:left]))
+                click.echo(json_lines(map(event_fields, events[:left])), nl=False)
             else:
                 print_events(events[:left])
             left -= len(events)

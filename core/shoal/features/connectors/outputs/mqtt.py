@@ -181,7 +181,9 @@ class MqttBroker:
         return _NOT_IN_TOPICS.sub(lambda found: quote(found[0]), topic)
 
     def _payload(self, event: Event) -> bytes:
-        return msgspec.json.encode(event_json.event_as(_Published, event, JSON, timed=True, origin=self._origin))
+        return msgspec.json.encode(
+            event_json.event_as(_Published, event, JSON, timed=True, origin=self._origin)
+        )
 
     async def close(self) -> None:
         for task in self._idling:
