@@ -28,6 +28,8 @@ from shoal_host.terminal.output import note, note_connection, print_events, prin
 
 PAGE: Final = 1_000
 ON_TERMINAL: Final = 100
+_PER_WRITE: Final = 100
+"""A write for each event would be slow. One for a whole page would hold several copies of its megabytes."""
 
 
 def csv_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -78,12 +80,15 @@ class EventOutput:
     def add(self, events: list[Event]) -> None:
         """Print or collect the events of one page."""
         self._found |= bool(events)
-        if self._as_json:
-            self._json.add(map(event_fields, events))
-        elif self._as_csv:
+        if self._as_csv:
             self._table.take(events)
-        else:
-            print_events(events)
+            return
+        for first in range(0, len(events), _PER_WRITE):
+            some = events[first : first + _PER_WRITE]
+            if self._as_json:
+                self._json.add(map(event_fields, some))
+            else:
+                print_events(some)
 
     def finish(self, document: dict[str, Any], more: str | None) -> None:
         """Print the collected events. With --json, `document` has the other fields.
