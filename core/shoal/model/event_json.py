@@ -7,8 +7,9 @@ payloads as CBOR values, and other payloads as byte strings.
 from __future__ import annotations
 
 from base64 import b64encode
+from collections.abc import Callable
 from datetime import UTC, datetime
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Annotated, Any, TypeVar
 
 import msgspec
@@ -79,10 +80,10 @@ def event(recorded: Event, media: str) -> RecordedEvent:
     return event_as(RecordedEvent, recorded, media)
 
 
-def event_as(shape: type[E], recorded: Event, media: str, *, timed: bool = False, **more: Any) -> E:
-    """Convert an event for a response, as an instance of the class `shape` with the extra fields in `more`.
+def event_as(shape: Callable[..., E], recorded: Event, media: str, *, timed: bool = False) -> E:
+    """Convert an event for a response. `shape` is a class, or a `partial` of one that has its additional fields.
 
-    If it is `timed`, it has `clock_time` even where that equals `timestamp`.
+    If the result is `timed`, it has `clock_time` even where that equals `timestamp`.
     """
     # This runs for every event that is read, so it avoids keyword arguments and the properties of `Event`.
     if recorded.content_type is None and recorded.metadata_type is None and media != CBOR:
@@ -93,7 +94,7 @@ def event_as(shape: type[E], recorded: Event, media: str, *, timed: bool = False
     elif recorded.metadata_type == LOST_MARK:
         # A placeholder is stored with `LOST_MARK` in place of a media type. A response says `lost` instead.
         unmarked = msgspec.structs.replace(recorded, metadata_type=None)
-        return event_as(shape, unmarked, media, timed=timed, lost=True, **more)
+        return event_as(partial(shape, lost=True), unmarked, media, timed=timed)
     else:
         data, data_base64 = _payload(recorded.data_raw, recorded.content_type, media)
         metadata, metadata_base64 = _metadata(recorded, media)
@@ -116,7 +117,6 @@ def event_as(shape: type[E], recorded: Event, media: str, *, timed: bool = False
         metadata,
         metadata_base64,
         _recent_timestamp(clock_us) if timed or clock_us != epoch_us else UNSET,
-        **more,
     )
 
 

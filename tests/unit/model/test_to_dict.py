@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -36,7 +37,7 @@ def test_it_equals_the_response(
     row: Any, kind: type[Event], shape: type[RecordedEvent], more: dict[str, Any]
 ) -> None:
     event = kind.of_row(row, **more)
-    assert event.to_dict() == json.loads(msgspec.json.encode(event_as(shape, event, JSON, **more)))
+    assert event.to_dict() == json.loads(msgspec.json.encode(event_as(partial(shape, **more), event, JSON)))
 
 
 def test_it_shares_nothing_with_data() -> None:

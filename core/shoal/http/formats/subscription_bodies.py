@@ -6,6 +6,7 @@ These classes validate field types and cross-field rules. The store validates se
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -323,7 +324,9 @@ class DeliveredEvents(msgspec.Struct, frozen=True):
 
 def delivered(event: Delivered, media: str) -> DeliveredEvent:
     """Convert a leased event to a response body for the media type `media`."""
-    return event_json.event_as(DeliveredEvent, event, media, lease=event.lease, attempt=event.attempt)
+    return event_json.event_as(
+        partial(DeliveredEvent, lease=event.lease, attempt=event.attempt), event, media
+    )
 
 
 class ParkedEventBody(RecordedEvent, frozen=True, kw_only=True):
@@ -347,6 +350,5 @@ def parked_page(page: ParkedPage, media: str) -> ParkedEvents:
 
 
 def _parked_body(event: ParkedEvent, media: str) -> ParkedEventBody:
-    return event_json.event_as(
-        ParkedEventBody, event, media, reason=event.reason, attempts=event.attempts, replaying=event.replaying
-    )
+    shape = partial(ParkedEventBody, reason=event.reason, attempts=event.attempts, replaying=event.replaying)
+    return event_json.event_as(shape, event, media)

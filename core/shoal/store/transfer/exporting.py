@@ -52,7 +52,8 @@ from shoal.types import (
     timestamp,
 )
 
-PAGE: Final = 1_000
+PAGE: Final = 3_000
+"""The most events or streams in one read. A request costs about as much as 200 events."""
 
 E = TypeVar("E", bound=Event | SentEvent)
 _Read = Callable[[EventFilter, int, int, Consistency | None, str | None], Awaitable[tuple[Sequence[E], int]]]
@@ -188,16 +189,16 @@ class Export:
             if not granted or any(matches(each.stream_id) for matches in granted)
         ], page.next
 
-    def pages(self) -> AsyncGenerator[list[Event | Beginning], None]:
-        """Yield the items to export, one page at a time.
+    def pages(self, most: int = PAGE) -> AsyncGenerator[list[Event | Beginning], None]:
+        """Yield the items to export, one page of up to `most` events at a time.
 
         Raises Unavailable if retention or scavenging has removed the rest of a stream that was partly exported.
         """
-        return self._pages(self._read_events)
+        return self._pages(self._read_events, min(most, PAGE))
 
     def pages_for_file(self) -> AsyncGenerator[list[Event | SentEvent | Beginning], None]:
         """Like `pages`, but only for a `Writer`, because the events of a remote store stay as the node sent them."""
-        return self._pages(self._store._page_for_file)  # noqa: SLF001 - only for exports
+        return self._pages(self._store._page_for_file, PAGE)  # noqa: SLF001 - only for exports
 
     async def _read_events(
         self,
@@ -212,9 +213,9 @@ class Export:
         )
         return page.events, page.next
 
-    async def _pages(self, read: _Read[E]) -> AsyncGenerator[list[E | Beginning], None]:
+    async def _pages(self, read: _Read[E], count: int) -> AsyncGenerator[list[E | Beginning], None]:
         while self.position < self.head:
-            async with aclosing(self._next_page(read)) as parts:
+            async with aclosing(self._next_page(read, count)) as parts:
                 async for items in parts:
                     yield items
                     del items  # Otherwise the events would stay in memory while the next page is read.
@@ -224,11 +225,11 @@ class Export:
             self.removed_meanwhile, _ = await self._removed_names(self.removed)
             self.lacks_names = self.removed_meanwhile is None
 
-    async def _next_page(self, read: _Read[E]) -> AsyncGenerator[list[E | Beginning], None]:
+    async def _next_page(self, read: _Read[E], count: int) -> AsyncGenerator[list[E | Beginning], None]:
         # Check the events' hashes, so that an event which damage has altered is not exported as sound.
         with copying():
             page, following = await read(
-                self._selection, self.position, PAGE, self._consistency, self._history
+                self._selection, self.position, count, self._consistency, self._history
             )
         events, doubtful = self._exported(page)
         items: list[E | Beginning] = []

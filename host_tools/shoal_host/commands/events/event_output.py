@@ -26,7 +26,7 @@ from shoal_host.terminal.exits import json_lines
 from shoal_host.terminal.listings import JsonList, most
 from shoal_host.terminal.output import note, note_connection, print_events, print_verbatim
 
-PAGE: Final = 1_000
+PAGE: Final = 3_000
 ON_TERMINAL: Final = 100
 _PER_WRITE: Final = 100
 """A write for each event would be slow. One for a whole page would hold several copies of its megabytes."""

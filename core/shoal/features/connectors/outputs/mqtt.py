@@ -7,6 +7,7 @@ import re
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Final
 from urllib.parse import quote, unquote, urlsplit
 
@@ -182,7 +183,7 @@ class MqttBroker:
 
     def _payload(self, event: Event) -> bytes:
         return msgspec.json.encode(
-            event_json.event_as(_Published, event, JSON, timed=True, origin=self._origin)
+            event_json.event_as(partial(_Published, origin=self._origin), event, JSON, timed=True)
         )
 
     async def close(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import msgspec
@@ -133,7 +134,7 @@ def _causation(call: Call, stream_id: str | None = None) -> LocalCausation:
 
 
 def _traced(call: Call, event: TracedEvent) -> EventInTrace:
-    return event_json.event_as(EventInTrace, event, call.media, ambiguous=event.ambiguous)
+    return event_json.event_as(partial(EventInTrace, ambiguous=event.ambiguous), event, call.media)
 
 
 def _respond_with_page(call: Call, page: Page) -> web.StreamResponse:

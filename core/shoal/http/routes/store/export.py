@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 EXPORTS_AT_ONCE: Final = 4
 """The limit on concurrent exports. Each has a compressor and a list of streams, besides its page."""
 
+_PAGE: Final = 1_000
+"""The most events in a page. The budget counts their bytes, but as an object each takes about a kilobyte more."""
 _MEDIA: Final = {
     "jsonl": negotiation.NDJSON,
     "jsonl.zst": "application/zstd",
@@ -236,7 +238,7 @@ async def _send_pages(call: Call, response: web.StreamResponse, source: Export, 
     # reserves the memory itself, and twice the usual amount, because the lines are copied twice. None means that the
     # number of rows is not known.
     needed_bytes = 2 * call.reads.needed_bytes(STREAMED_PAGE_BYTES, None)
-    async with aclosing(source.pages()) as pages:
+    async with aclosing(source.pages(_PAGE)) as pages:
         while True:
             await share.grow(needed_bytes, patient=True)
             if (items := await anext(pages, None)) is None:
