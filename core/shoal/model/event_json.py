@@ -14,6 +14,7 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
+from msgspec.structs import force_setattr
 
 from shoal.base.decimals import exact_value
 from shoal.base.ids import unpack
@@ -244,14 +245,18 @@ class ReadEvent(ReadPayload):
         return made
 
 
-class SentEvent(RecordedEvent, frozen=False):
-    """An event in a JSON response that is only passed on. Encoding it gives the text that the node has sent."""
+class SentEvent(RecordedEvent, frozen=True):
+    """An event in a JSON response that is only passed on. It is encoded as it was sent, but with `clock_time`."""
 
     tags: Raw
     data: Raw = _ABSENT
     data_base64: bytes | UnsetType = UNSET  # type: ignore[assignment]
     metadata: Raw = _ABSENT
     metadata_base64: bytes | UnsetType = UNSET  # type: ignore[assignment]
+
+    def __post_init__(self) -> None:
+        if self.clock_time is UNSET:
+            force_setattr(self, "clock_time", self.timestamp)
 
 
 class ReadSnapshot(ReadPayload):

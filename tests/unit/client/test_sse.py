@@ -37,6 +37,11 @@ def test_a_field_without_colon_is_a_name() -> None:
     assert parse(b"data\n\n") == [Message("message", b"", "")]
 
 
+def test_only_carriage_returns_and_line_feeds_end_a_line() -> None:
+    data = "a\v\f\x1c\x85\u2028\u2029b".encode()
+    assert parse(b"data: %b\n\n" % data) == [Message("message", data, "")]
+
+
 TEXT = b": hello\r\nid: 1\r\ndata: caf\xc3\xa9\r\n\r\nevent: e\rdata: x\rdata: y\r\rid: 2\ndata: z\n\n"
 
 

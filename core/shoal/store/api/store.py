@@ -7,7 +7,6 @@ from datetime import timedelta, tzinfo
 from typing import Any, Literal, Protocol, Self, TypeVar
 from uuid import UUID
 
-from shoal.model.event_json import SentEvent
 from shoal.store.api.decisions.command import RETRY_MS, Command, Decision
 from shoal.store.api.decisions.fold import Calls, Fold
 from shoal.store.api.decisions.states import S
@@ -25,8 +24,6 @@ from shoal.types import (
     AggregateResult,
     Appended,
     Consistency,
-    Event,
-    EventFilter,
     Moment,
     Query,
 )
@@ -160,20 +157,6 @@ class Store(Protocol):
 
     async def _removed(self, after: str, consistency: Consistency | None) -> RemovedPage:
         """Tell an export what was removed, from "" on. Raises Forbidden."""
-
-    async def _page_for_file(
-        self,
-        selection: EventFilter,
-        after: int,
-        count: int,
-        consistency: Consistency | None,
-        history: str | None,
-    ) -> tuple[Sequence[Event | SentEvent], int]:
-        """Give an export a page of events and its `next`. A remote store leaves them in the form of its responses."""
-        page = await self.streams.read_events(
-            selection, after, count, consistency=consistency, history=history
-        )
-        return page.events, page.next
 
     async def _import(self, batch: Batch) -> Placed:
         """Store a batch of an import."""

@@ -194,8 +194,6 @@ class Writer:
         for item in items:
             if isinstance(item, event_json.SentEvent):
                 shown = item
-                if item.clock_time is UNSET:
-                    item.clock_time = item.timestamp
             elif isinstance(item, Event):
                 shown = event_json.event_as(event_json.RecordedEvent, item, JSON, timed=True)
             elif item.recreated:

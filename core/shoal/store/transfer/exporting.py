@@ -57,7 +57,7 @@ PAGE: Final = 3_000
 
 E = TypeVar("E", bound=Event | SentEvent)
 _Read = Callable[[EventFilter, int, int, Consistency | None, str | None], Awaitable[tuple[Sequence[E], int]]]
-"""Reads a page, with the arguments and the result of `Store._page_for_file`."""
+"""Takes a selection, `after`, a count, a consistency and a history. Returns a page's events and its `next`."""
 
 
 class Export:
@@ -194,11 +194,7 @@ class Export:
 
         Raises Unavailable if retention or scavenging has removed the rest of a stream that was partly exported.
         """
-        return self._pages(self._read_events, min(most, PAGE))
-
-    def pages_for_file(self) -> AsyncGenerator[list[Event | SentEvent | Beginning], None]:
-        """Like `pages`, but only for a `Writer`, because the events of a remote store stay as the node sent them."""
-        return self._pages(self._store._page_for_file, PAGE)  # noqa: SLF001 - only for exports
+        return self.pages_from(self._read_events, most)
 
     async def _read_events(
         self,
@@ -213,9 +209,10 @@ class Export:
         )
         return page.events, page.next
 
-    async def _pages(self, read: _Read[E], count: int) -> AsyncGenerator[list[E | Beginning], None]:
+    async def pages_from(self, read: _Read[E], most: int = PAGE) -> AsyncGenerator[list[E | Beginning], None]:
+        """Like `pages`, but with the events in the form in which `read` gives them."""
         while self.position < self.head:
-            async with aclosing(self._next_page(read, count)) as parts:
+            async with aclosing(self._next_page(read, min(most, PAGE))) as parts:
                 async for items in parts:
                     yield items
                     del items  # Otherwise the events would stay in memory while the next page is read.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import AbstractContextManager, aclosing, closing
 from functools import partial
 from importlib.util import find_spec
@@ -18,7 +18,9 @@ from shoal.base.extras import install_command
 from shoal.base.futures import cancel_and_wait
 from shoal.base.portable.machine import require_posix
 from shoal.base.text import counted
-from shoal.store.transfer.export_file import SUFFIXES, Compression, DeletedStreams, Header, Writer
+from shoal.client.remote import RemoteStore
+from shoal.model.event_json import SentEvent
+from shoal.store.transfer.export_file import SUFFIXES, Beginning, Compression, DeletedStreams, Header, Writer
 from shoal.store.transfer.exporting import Export
 from shoal.types import MAX_VERSION, Event, EventFilter
 from shoal_host.arguments.csv_format import bom_option
@@ -251,7 +253,10 @@ async def _write_lines(
     async with source.open() as (store, omissions):
         job = Export(store, selection, after=after)
         writer = Writer(source.header(await _start(job)), compression)
-        await _read(job, job.pages_for_file(), lambda items: file.write(writer.encode(items)))
+        # A node sends events as the file has them, so they need not be converted.
+        pages: AsyncGenerator[Sequence[Event | SentEvent | Beginning], None]
+        pages = job.pages_from(store._page_as_sent) if isinstance(store, RemoteStore) else job.pages()  # noqa: SLF001 - only for exports
+        await _read(job, pages, lambda items: file.write(writer.encode(items)))
         await asyncio.to_thread(file.write, writer.end(job.deleted, job.removed_meanwhile, job.cut_short))
         notes = _left_out(job) + await omissions(selection.stream_pattern, job.snapshots)
         if job.lacks_names:
