@@ -288,7 +288,9 @@ async def _start(job: Export) -> Header:
         return await job.start(work.advance)
 
 
-async def _read(job: Export, pages: AsyncGenerator[T, None], take: Callable[[T], object]) -> None:
+async def _read(
+    job: Export, pages: AsyncGenerator[Sequence[T], None], take: Callable[[Sequence[T]], object]
+) -> None:
     with ProgressBar("exporting", total=job.head) as work:
         async with aclosing(pages):
             items = await anext(pages, None)
