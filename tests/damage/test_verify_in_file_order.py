@@ -17,6 +17,7 @@ from shoal.storage.tables.database import Database, open_connection
 from shoal.storage.tables.schema import STORE_MIGRATIONS
 from shoal.storage.tables.verify_indexes import EVENT_INDEXES, OTHER_INDEXES
 from shoal.storage.tables.verify_roll_ups import BY_TIME
+from shoal.storage.tables.event_chains import Chains
 from shoal.storage.tables.verify_store import Bookmark, Effect, Findings, StoreVerifier
 from shoal.storage.verify import GradualCheck
 from shoal.types import ANY_VERSION, NewEvent, StreamWrite
@@ -287,10 +288,10 @@ def test_sqlite_finds_the_changed_entries_that_a_scan_finds(path, index, kind):
 
 
 def doubted(path: Path, step: int = 1) -> set[int]:
-    """The events that a copy reads again, apart from the first of each stream."""
+    """The events that a copy reads again."""
     with closing(apsw.Connection(str(path))) as connection:
         rows = connection.execute("SELECT * FROM event").fetchall()[::step]
-        return {at for at in verify_store.unproven(connection, rows, {}) if at > STREAMS}
+        return {*Chains(connection).unproven(rows)}
 
 
 def test_a_copy_doubts_an_event_with_any_changed_column(path):

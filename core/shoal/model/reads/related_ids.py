@@ -29,12 +29,15 @@ def related_ids(metadata: bytes | None, media_type: str | None) -> dict[str, str
         return _of_cbor(metadata)
     if media_type not in (None, JSON):
         return {}
+    ids = {}
     try:
         fields = _decode_fields(metadata)
-        texts = {key: bytes(fields[key]) for key in KEYS if key in fields}
-        return {key: _decode_text(raw) for key, raw in texts.items() if raw.startswith(b'"') and raw != b'""'}
+        for key in KEYS:
+            if key in fields and (raw := bytes(fields[key]))[:1] == b'"' and raw != b'""':
+                ids[key] = _decode_text(raw)
     except (msgspec.DecodeError, UnicodeDecodeError):
         return {}
+    return ids
 
 
 def _of_cbor(metadata: bytes) -> dict[str, str]:

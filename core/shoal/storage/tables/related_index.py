@@ -28,6 +28,7 @@ STEP_BYTES: Final = 2 * 1024 * 1024
 """Existing events are indexed in steps. Each step ends after STEP_POSITIONS events or STEP_BYTES bytes."""
 _PREFIX_BYTES: Final = 24
 _DIGEST_BYTES: Final = 8
+_MARKS: Final = {key: bytes([number]) for number, key in enumerate(KEYS)}
 _ENTRIES: Final = "SELECT unhex(value ->> 0), value ->> 1 FROM json_each(?)"
 
 Described = tuple[int, bytes | None, str | None]
@@ -64,7 +65,7 @@ def index_key(key: str, value: str) -> bytes:
     raw = packed if isinstance(packed, bytes) else packed.encode("utf-8", "surrogatepass")
     if len(raw) > _PREFIX_BYTES + _DIGEST_BYTES:
         raw = raw[:_PREFIX_BYTES] + blake2b(raw, digest_size=_DIGEST_BYTES).digest()
-    return bytes([KEYS.index(key)]) + raw
+    return _MARKS[key] + raw
 
 
 def index_keys(metadata: bytes | None, media_type: str | None) -> list[bytes]:

@@ -25,7 +25,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, suppress
 from functools import partial
+from itertools import chain as chain_of
+from itertools import islice
 from typing import Any, Final, Literal
 
 import apsw
@@ -37,6 +40,7 @@ from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.storage.tables import deletions_db, related_index, time_index
 from shoal.storage.tables.database import meta_digest, read_meta, read_transaction
 from shoal.storage.tables.deletions_db import deletion_table, has_deletions
+from shoal.storage.tables.event_chains import FOLLOWED_STREAMS, Chains
 from shoal.storage.tables.hash_chain import GENESIS, link, row_digest, stream_digest
 from shoal.storage.tables.related_index import has_related, unindexed_through
 from shoal.storage.tables.schema import STORE_MIGRATIONS, SUBSCRIPTIONS_SINCE, schema_of
@@ -61,8 +65,6 @@ ROW_BYTES: Final = 2_048
 """A large row counts as one more row of a slice for each ROW_BYTES."""
 COUNTED_ROWS: Final = 32
 """Counting this many index entries counts as one row of a slice."""
-FOLLOWED_STREAMS = 20_000
-"""For how many streams the last hash is kept in memory. For the others, the preceding event is looked up."""
 _DAMAGED_VALUE = (UnicodeDecodeError, msgspec.MsgspecError, TypeError, ValueError)
 """The errors that decoding a damaged text, number or list can raise."""
 _WITHOUT_DIGESTS: Final = (
@@ -195,6 +197,18 @@ class StoreVerifier:
     def verify(self, *, structure: bool) -> None:
         """Run all checks. If `structure` is set, also run SQLite's integrity check, which is one long read."""
         self._finish(self.steps(structure=structure))
+
+    def verify_received(self) -> None:
+        """Check a file that nothing else uses, and whose indexes and counts were just built from its events.
+
+        Those have nothing that a sender has chosen, so they are compared only to describe damage to the events.
+        """
+        if not self._are_events_sound():
+            self.verify(structure=False)
+            return
+        self._finish(
+            self._run({"meta": self._meta, **self._parts_with_digests(), "last position": self._last_event})
+        )
 
     def verify_all_but_events(self) -> None:
         """Check all tables that have digests. The event table needs only the last event of each stream."""
@@ -493,6 +507,29 @@ class StoreVerifier:
             EVENTS, ("position",), columns, check, joins, ends=lambda key: first_head < key[0] <= head
         )
 
+    def _are_events_sound(self) -> bool:
+        """Return True only if the scan of the events would report nothing. This reads each row once, without joins."""
+        execute = self._connection.execute
+        chains = Chains(self._connection)
+        count = 0
+        last = 0
+        with (
+            suppress(*UNREADABLE),
+            read_transaction(self._connection),
+            closing(execute("SELECT * FROM event")) as cursor,
+        ):
+            for first in cursor:
+                for row, problem in chains.follow(chain_of([first], islice(cursor, self._slice_rows))):
+                    # These columns are the data and the metadata.
+                    if problem or type(row[8]) is not bytes or type(row[10] or b"") is not bytes:
+                        return False
+                    count += 1
+                    last = row[0]
+            if (count == last or self._may_have_gaps()) and _has_times_of(self._connection, 0, last):
+                self._found.events += count
+                return True
+        return False
+
     def _event(self, unindexed: int, row: Sequence[Any]) -> int:
         # `_events` selects the columns, and `_follows_chain` names them. `covered` says that the time index agrees with
         # the event's time.
@@ -667,38 +704,6 @@ class StoreVerifier:
         self._report(f"{table} {name!r}", what, FAILS)  # the counts only inform, and decide nothing
 
 
-def unproven(connection: apsw.Connection, rows: Sequence[Any], last: dict[int, Any]) -> list[int]:
-    """Check whole event rows quickly, and return the positions that `altered_events` must check thoroughly.
-
-    `last` maps each stream's row id to the hash of its previous event, and is updated for the next call. An event is
-    returned if that hash is not known, if the event does not follow it, or if a search by position misses its row.
-    """
-
-    def select(sql: str, values: Iterable[Any]) -> Any:
-        return connection.execute(sql, (msgspec.json.encode(values).decode(),)).fetchall()
-
-    if len(last) > FOLLOWED_STREAMS:
-        last.clear()
-    sql = "SELECT t.id, t.name FROM json_each(?) j CROSS JOIN {} t ON t.id = j.value"
-    name_of = dict(select(sql.format("stream"), {row[1] for row in rows})).get
-    type_of = dict(select(sql.format("type"), {row[3] for row in rows})).get
-    # The scan that read `rows` did not use the keys in the B-tree's inner pages. Only a search shows damage there.
-    sql = "SELECT value FROM json_each(?) LEFT JOIN event ON position = value WHERE position IS NULL"
-    suspects = [at for (at,) in select(sql, [row[0] for row in rows])]
-    timed: Sequence[Any] = rows if has_times(connection) else [(*row, None) for row in rows]
-    for row in timed:
-        # These are the columns of the table `event`. `at` is the position, `kind` the type, `key` the event id, `us`
-        # the store's timestamp, `read_us` the clock's reading, and `when` the sender's time. A `form` is a media type.
-        at, stream, version, kind, key, own, us, read_us, data, form, meta, meta_form, tags, chain, when = row
-        previous_hash = last.get(stream)
-        last[stream] = chain
-        fields = (name_of(stream), version, at, key, type_of(kind), us, data, form, meta, meta_form, tags)
-        read_us = us if read_us is None else read_us
-        if type(previous_hash) is not bytes or link(previous_hash, fields, bool(own), read_us, when) != chain:
-            suspects.append(at)
-    return suspects
-
-
 def altered_events(connection: apsw.Connection, positions: Sequence[int]) -> list[int]:
     """Return those of `positions`, which were read in this transaction, whose events do not match their hashes."""
     verifier = partial(StoreVerifier, connection, "", Verification())
@@ -715,18 +720,23 @@ def altered_events(connection: apsw.Connection, positions: Sequence[int]) -> lis
 
 def are_indexed(connection: apsw.Connection, first: int, last: int) -> bool:
     """Return whether the tables of tags and times, which a copy takes along, have the events at these positions."""
-    join, covered = (BLOCK_OF_EVENT, COVERS_EVENT) if has_times(connection) else ("", "1")
     # The search by name reads only the index of `tag`. NOT INDEXED also checks the name in the table itself.
     lacks_tag = (
         "SELECT 1 FROM json_each(CAST(e.tags AS TEXT)) j WHERE NOT EXISTS (SELECT 1 FROM tag g CROSS JOIN tagged x "
         "ON x.tag = g.id AND x.position = e.position WHERE g.name = j.value "
         "AND (SELECT name FROM tag NOT INDEXED WHERE id = g.id) = j.value)"
     )
+    sql = f"SELECT 1 FROM event e WHERE e.position BETWEEN ? AND ? AND e.tags NOT NULL AND EXISTS ({lacks_tag}) LIMIT 1"  # noqa: S608 - constants
+    return _has_times_of(connection, first, last) and not connection.execute(sql, (first, last)).fetchall()
+
+
+def _has_times_of(connection: apsw.Connection, first: int, last: int) -> bool:
+    """Return whether the time index covers the times of the events at these positions."""
     sql = (
-        f"SELECT 1 FROM event e {join} WHERE e.position BETWEEN ? AND ? "  # noqa: S608 - constants
-        f"AND (({covered}) IS NOT TRUE OR (e.tags IS NOT NULL AND EXISTS ({lacks_tag}))) LIMIT 1"
+        f"SELECT 1 FROM event e {BLOCK_OF_EVENT} WHERE e.position BETWEEN ? AND ? "  # noqa: S608 - constants
+        f"AND ({COVERS_EVENT}) IS NOT TRUE LIMIT 1"
     )
-    return not connection.execute(sql, (first, last)).fetchall()
+    return not (has_times(connection) and connection.execute(sql, (first, last)).fetchall())
 
 
 def check_structure(connection: apsw.Connection, where: str, found: Verification, schema: int) -> None:

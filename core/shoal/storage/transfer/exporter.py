@@ -26,7 +26,8 @@ from shoal.storage.tables import roll_ups_db
 from shoal.storage.tables.database import file_bytes, open_connection, read_meta, read_transaction, wal_bytes
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.schema import RECHAINED, SALVAGED, SCHEMAS, columns_at
-from shoal.storage.tables.verify_store import Findings, StoreVerifier, altered_events, are_indexed, unproven
+from shoal.storage.tables.event_chains import Chains
+from shoal.storage.tables.verify_store import Findings, StoreVerifier, altered_events, are_indexed
 from shoal.storage.transfer.chunk_format import (
     CATALOG_STORE,
     CHUNK_BYTES,
@@ -246,8 +247,7 @@ class Exporter:
         """Yield each chunk with its event count, until no committed events remain."""
         connection = self._connection(self._file(store))
         sql = "SELECT * FROM event WHERE position > ? ORDER BY position"
-        # `unproven` keeps each stream's latest hash here, to follow the hash chains from one chunk to the next.
-        chains: dict[int, bytes] = {}
+        chains = Chains(connection)
         while True:
             after = self._sent.get(store.key, 0)
             with (
@@ -260,7 +260,7 @@ class Exporter:
                     return
                 # `unproven` is a quick check of the hashes, and `altered_events` examines only what that leaves in
                 # doubt.
-                if altered := altered_events(connection, unproven(connection, read, chains)):
+                if altered := altered_events(connection, chains.unproven(read)):
                     self._stop_at(
                         Damage(
                             store.name,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterable, Iterator
 from itertools import islice, pairwise
+from operator import itemgetter
 from typing import IO, Any, Final
 
 from msgspec import msgpack
@@ -20,9 +21,13 @@ _decode_block: Final = msgpack.Decoder(list[Entry]).decode
 
 
 def sorted_entries(entries: Iterator[Entry], scratch: IO[bytes]) -> Iterator[Entry]:
-    """Consume all `entries`, and return an iterator that reads them from `scratch` in order. Raises OSError."""
+    """Consume all `entries`, and return an iterator that reads them from `scratch` in order. Raises OSError.
+
+    The positions of `entries` must not descend.
+    """
     runs = []
-    while run := sorted(islice(entries, RUN_ENTRIES)):
+    # The sort is stable, and comparing only the keys is several times quicker than comparing pairs.
+    while run := sorted(islice(entries, RUN_ENTRIES), key=itemgetter(0)):
         offsets = [scratch.tell()]
         for at in range(0, len(run), BLOCK_ENTRIES):
             scratch.write(msgpack.encode(run[at : at + BLOCK_ENTRIES]))

@@ -12,8 +12,8 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Sequence
-from contextlib import closing, nullcontext
-from itertools import islice
+from contextlib import closing
+from itertools import chain, islice
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
 from typing import Any
@@ -39,6 +39,7 @@ from shoal.storage.transfer.external_sort import Entry, sorted_entries
 
 CACHE_BYTES = 8 * 1024 * 1024
 SLICE_ROWS = 10_000
+STATEMENT_ROWS = 200
 SCRATCH_MEMORY_BYTES = 1024 * 1024
 _POSITION_COLUMN = 0
 
@@ -95,12 +96,19 @@ class Incoming:
     def _insert(self, table: str, rows: Sequence[Any]) -> None:
         self._begin()
         marks = ",".join("?" * self._columns[table])
-        # During the transfer, the sender may delete an event that it has already sent, and reuse the id for a new
-        # event. REPLACE then overwrites the deleted event.
-        sql = f'INSERT OR {"REPLACE" if table == "event" else "ABORT"} INTO "{table}" VALUES ({marks})'  # noqa: S608 - names of our own schema
-        # A savepoint makes REPLACE four times as slow. Events need none: a transfer resumes after the last stored one.
-        with nullcontext() if table == "event" else self.connection:
-            self.connection.executemany(sql, rows)
+        into = f'INTO "{table}" VALUES ({marks})'
+        if table != "event":
+            with self.connection:
+                self.connection.executemany(f"INSERT OR FAIL {into}", rows)
+            return
+        # Events need no savepoint, because a transfer resumes after the last stored one. FAIL is the quickest way to
+        # insert, since SQLite need not be able to undo each statement.
+        try:
+            self.connection.executemany(f"INSERT OR FAIL {into}", rows)
+        except apsw.ConstraintError:
+            # During the transfer, the sender may delete an event that it has already sent, and reuse the id for a new
+            # event. REPLACE then overwrites the deleted event.
+            self.connection.executemany(f"INSERT OR REPLACE {into}", rows)
 
     def digest_of(self, table: str) -> bytes:
         """The digest of a table's stored rows. Raises TransferRefused for an unknown table."""
@@ -178,6 +186,7 @@ class IncomingStore(Incoming):
     """The incoming database file of one store."""
 
     def __init__(self, path: Path, migrations: tuple[str, ...], *, vfs: str | None) -> None:
+        self._is_resumed = path.exists()
         super().__init__(path, migrations, vfs=vfs)
         self._last = self.last()[0]
         self._roll_ups = IncomingRollUps(self.connection)
@@ -291,8 +300,12 @@ class IncomingStore(Incoming):
 
     def verify(self, found: Verification) -> None:
         """Verify the store's hash chains, digests, tags and counts, and add any problems to `found`."""
-        # The lambda makes no pauses, since nothing else uses the file. `structure` would add SQLite's integrity check.
-        StoreVerifier(self.connection, self.path.name, found, lambda: None).verify(structure=False)
+        verifier = StoreVerifier(self.connection, self.path.name, found)
+        # A file that an earlier process has left may have been damaged since, even in the indexes that SQLite keeps.
+        if self._is_resumed:
+            verifier.verify(structure=False)
+        else:
+            verifier.verify_received()
 
     def _fill(self, table: str, entries: Generator[Entry]) -> None:
         """Rebuild an index in the order of its keys. In any other order, each commit would rewrite most pages."""
@@ -302,12 +315,18 @@ class IncomingStore(Incoming):
             SpooledTemporaryFile(SCRATCH_MEMORY_BYTES, dir=str(self.path.parent)) as scratch,
         ):
             ordered = sorted_entries(entries, scratch)
-            while rows := [*islice(ordered, SLICE_ROWS)]:
-                self.connection.executemany(f"INSERT INTO {table} VALUES (?, ?)", rows)  # noqa: S608 - as above
-                self._commit_step()
+            inserted = 0
+            # One statement for each entry would take three times as long.
+            while values := [*chain.from_iterable(islice(ordered, STATEMENT_ROWS))]:
+                marks = ",".join(["(?, ?)"] * (len(values) // 2))
+                self.connection.execute(f"INSERT OR FAIL INTO {table} VALUES {marks}", values)
+                inserted += STATEMENT_ROWS
+                if inserted % SLICE_ROWS == 0:
+                    self._commit_step()
+            self._commit_step()
 
     def _related_entries(self) -> Generator[Entry]:
-        sql = "SELECT position, metadata, metadata_type FROM event WHERE metadata NOT NULL"
+        sql = "SELECT position, metadata, metadata_type FROM event WHERE metadata NOT NULL ORDER BY position"
         with closing(self.connection.execute(sql)) as rows:
             for position, metadata, media_type in rows:
                 for key in index_keys(metadata, media_type):
@@ -316,7 +335,7 @@ class IncomingStore(Incoming):
     def _tag_entries(self) -> Generator[Entry]:
         execute = self.connection.execute
         tag_ids = dict(execute("SELECT name, id FROM tag"))
-        with closing(execute("SELECT position, tags FROM event WHERE tags NOT NULL")) as rows:
+        with closing(execute("SELECT position, tags FROM event WHERE tags NOT NULL ORDER BY position")) as rows:
             for position, raw in rows:
                 for tag in set(decode_tags(raw)):
                     yield tag_ids.get(tag), position

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, cast
 
 from shoal.errors import TransferRefused
 from shoal.model.machine.stored_ids import decode_tags
@@ -21,8 +21,8 @@ from shoal.storage.disk.generation import NO_GENERATION, DataLayout
 from shoal.storage.journal.segment import Identity
 from shoal.storage.tables.database import read_meta
 from shoal.storage.tables.deletions_db import deletion_table
+from shoal.storage.tables.event_chains import Chains
 from shoal.storage.tables.event_row import EventRow
-from shoal.storage.tables.hash_chain import GENESIS, link
 from shoal.storage.tables.time_index import BLOCK, has_times
 from shoal.storage.tables.verify_store import StoreVerifier, Verification, check_meta
 from shoal.storage.transfer.backup_file import BackupFile
@@ -33,17 +33,6 @@ from shoal.storage.transfer.incoming_generation import IncomingGeneration, Store
 
 _NOBODY: Final = Identity("verify", "verify", bytes(16))
 _CACHED_NAMES: Final = 256
-
-
-class _Stream(NamedTuple):
-    """A stream, with the version and the chain value of the last event that was checked or deleted."""
-
-    name: str | None
-    tombstoned: bool
-    deleted: int
-    """The last version that was deleted or cut, or -1."""
-    version: int
-    chain: bytes
 
 
 class _StoreWithoutEvents(IncomingStore):
@@ -86,6 +75,7 @@ class _EventCheck:
         self._deletion = deletion_table(store.connection)
         self._has_times = has_times(store.connection)
         self._row_of = lru_cache(_CACHED_NAMES)(self._select)
+        self._chains = Chains(store.connection, has_events=False)
         self._count = 0
         # One transaction keeps rewriting the same few pages. A commit for each chunk would make the WAL grow.
         store.commit()
@@ -93,15 +83,12 @@ class _EventCheck:
 
     def take(self, rows: Sequence[Any]) -> None:
         """Check the next events. Like a restore, skip those that were deleted after they had been copied."""
-        streams: dict[int, _Stream] = {}
         last: dict[int, EventRow[bytes]] = {}
-        for event in (EventRow(*row) for row in rows):
-            stream = streams[event.stream] = streams.get(event.stream) or self._stream(event.stream)
-            if stream.tombstoned or event.version <= stream.deleted or event.position > self._head:
-                continue
-            if problem := self._problem(event, stream):
-                self._found.add(f"{self._where}, stream {stream.name!r}, version {event.version}", problem)
-            streams[event.stream] = _Stream(*stream[:3], event.version, event.chain)
+        for row, broken in self._chains.follow(row for row in rows if row[0] <= self._head):
+            event: EventRow[bytes] = EventRow(*row)
+            if problem := broken or self._unindexed(event):
+                name = self._chains.name_of(event.stream)
+                self._found.add(f"{self._where}, stream {name!r}, version {event.version}", problem)
             last[event.stream] = event
             self._count += 1
         # Keep only each stream's last event, without its content. The next chunk continues from its hash, and `finish`
@@ -125,30 +112,15 @@ class _EventCheck:
     def _select(self, sql: str, *values: Any) -> Any:
         return self._connection.execute(sql, values).fetchone()
 
-    def _stream(self, number: int) -> _Stream:
-        sql = (
-            "SELECT s.name, s.tombstoned, coalesce(d.version, -1), coalesce(e.version, d.version, -1), "  # noqa: S608 - a constant
-            f"coalesce(e.chain, d.chain, ?) FROM stream s LEFT JOIN {self._deletion} d ON d.stream = s.id "
-            "LEFT JOIN event e ON e.stream = s.id WHERE s.id = ?"
-        )
-        return _Stream(*self._select(sql, GENESIS, number) or (None, False, -1, -1, GENESIS))
-
-    def _problem(self, event: EventRow[bytes], stream: _Stream) -> str | None:
-        if event.version != stream.version + 1:
-            return f"version {stream.version + 1} is missing before it"
-        (event_type,) = self._row_of("SELECT name FROM type WHERE id = ?", event.type) or (None,)
-        row = event.hashed(stream.name, event_type)
-        reading_us = event.reading
-        if link(stream.chain, row, bool(event.own_id), reading_us, event.occurred_us) != event.chain:
-            return "the event is not what was stored"
+    def _unindexed(self, event: EventRow[bytes]) -> str | None:
         tags = () if event.tags is None else decode_tags(event.tags)
-        if not all(self._row_of("SELECT 1 FROM tag WHERE name = ?", tag) for tag in tags):
+        if tags and not all(self._row_of("SELECT 1 FROM tag WHERE name = ?", tag) for tag in tags):
             return "one of its tags is missing from the list of tags"
         if self._has_times:
             sql = "SELECT lowest_us, highest_us FROM clock_block WHERE block = ?"
             block = self._row_of(sql, event.position // BLOCK)
             time_us = (
-                happened_us(reading_us, event.epoch_us) if event.occurred_us is None else event.occurred_us
+                happened_us(event.reading, event.epoch_us) if event.occurred_us is None else event.occurred_us
             )
             if block is not None and (None in block or not block[0] <= time_us <= block[1]):
                 return "the time index does not agree with the event"
