@@ -54,12 +54,14 @@ class FieldCache:
     def __init__(self) -> None:
         self.reading = asyncio.Lock()
         self._paths: dict[str, FieldPath] = {}
+        self._watched: set[str] = set()
         self._values: OrderedDict[int, dict[str, Found]] = OrderedDict()
         self._bytes = 0
 
     def watch(self, fields: Iterable[str]) -> None:
         """Set the payload fields that alarms check, and clear the cached values."""
         self._paths = {field: field_path(field, "field") for field in fields}
+        self._watched = {*self._paths}
         self._paths[ID] = field_path(ID, "field")  # it reveals a radio
         self._values.clear()
         self._bytes = 0
@@ -70,7 +72,7 @@ class FieldCache:
         if values is None:
             # Avoid `event.data`, which would keep the decoded payload in memory.
             data = decode_payload(event.data_raw, event.content_type)
-            values = {name: found for name, path in self._paths.items() if (found := _find(data, path))}
+            values = {name: found for name, path in self._paths.items() if (found := _find(data, path, with_names=name in self._watched))}
             self._values[event.position] = values
             self._bytes += _size(values)
             while self._bytes > CACHE_BYTES:
@@ -82,11 +84,11 @@ def _size(values: dict[str, Found]) -> int:
     return _ENTRY_BYTES + sum(_VALUE_BYTES + _NAME_BYTES * len(each.names or ()) for each in values.values())
 
 
-def _find(data: Any, path: FieldPath) -> Found | None:
+def _find(data: Any, path: FieldPath, *, with_names: bool) -> Found | None:
     flag = flag_of(data, path)
     if (value := _value(data, path)) is None:
         return flag and Found(Blank.FLAG, flag)
-    return Found(value, flag, names_in(data, path) or None)
+    return Found(value, flag, (with_names and names_in(data, path)) or None)
 
 
 def _value(data: Any, path: FieldPath) -> Value:

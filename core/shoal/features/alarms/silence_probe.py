@@ -93,8 +93,9 @@ class SilenceProbe(EventProbe[SilentCondition]):
         self._silences: dict[str, _Silence] = {}
         # These are the versions of the matching streams, or None before the first poll and while too many match.
         self._versions: dict[str, int] | None = None
-        self._listed_at: tuple[int, int] | None = None
-        """The store's head and its count of deletions when `_versions` was listed."""
+        self._listed_at: int | None = None
+        """The store's head when `_versions` was listed, or None if a stream may have been deleted since."""
+        self._removals = self._store.removal_log()
         # This is the result of `_quiet_ms` at the last poll, and so limits how long ago a new event can have come.
         self._quiet_pause_ms = 0
         # The wait for a first event begins when the pattern matches no stream, and ends (None) when an event counts. It
@@ -122,10 +123,16 @@ class SilenceProbe(EventProbe[SilentCondition]):
     async def poll(self) -> None:
         pattern = self._condition.stream
         began_ms = self._now_ms()
+        removals = self._removals.take()
+        if removals is None or any(
+            each.was_emptied and (self._versions is None or name in self._versions)
+            for name, each in removals.items()
+        ):
+            self._listed_at = None
         # Listing the streams wakes another thread, so an unchanged store is not asked again.
-        if (changes := (self._store.head, self._store.deletes)) != self._listed_at:
+        if (head := self._store.head) != self._listed_at:
             self._versions = await self._list()
-            self._listed_at = changes
+            self._listed_at = head
         if (versions := self._versions) is None:
             self._observe_now(pattern, f"matches more than {MAX_SUBJECTS:,} streams: narrow it", holds=True)
             return

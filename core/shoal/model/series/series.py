@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 from types import MappingProxyType
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from shoal.base.tagged import Sum, is_number, read_tag
@@ -282,6 +283,11 @@ def field_path(text: str, name: str) -> FieldPath:
     Raises InvalidRequest, with `name` as the name of the invalid parameter.
     """
     check_text(text, FIELD_BYTES, name)
+    return _steps(text, name)
+
+
+@lru_cache(maxsize=256)  # alarms and latest values parse the same few names for each stream
+def _steps(text: str, name: str) -> FieldPath:
     if not text.startswith("/"):
         steps = text.split(".")
     elif _BAD_ESCAPE.search(text):

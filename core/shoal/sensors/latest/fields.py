@@ -53,6 +53,8 @@ from shoal.sensors.latest.pace import BURST_US, Times, field_pace, median_pace
 from shoal.sensors.latest.radio import COPY_US, Radio, radio_of
 from shoal.types import timestamp
 
+RECENT_EVENTS: Final = 16
+"""From how many of a stream's newest events its fields and their pace are judged."""
 ROLLED_UP_ROWS: Final = 8
 """How many of the newest rows of roll-ups with numbers are searched for fields."""
 # Rows that have only states do not count towards `ROLLED_UP_ROWS`, so this limits the search as a whole.

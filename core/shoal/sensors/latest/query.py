@@ -52,6 +52,7 @@ from shoal.model.series.runs import HOLD_US
 from shoal.model.time.timestamps import EARLIEST_US, Span, happened
 from shoal.sensors.latest.field_index import Indexed, Sample
 from shoal.sensors.latest.fields import (
+    RECENT_EVENTS,
     Incomplete,
     LatestField,
     LatestStream,
@@ -82,7 +83,6 @@ from shoal.storage.tables import time_index
 from shoal.store.common.ports import ScanView
 from shoal.types import LOST_MARK, MAX_VERSION, decode_payload, timestamp
 
-RECENT_EVENTS: Final = 16
 SEARCHED_EVENTS: Final = 100_000
 """One query's budget of events to examine when it looks for the newest events of streams.
 

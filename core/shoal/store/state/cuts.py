@@ -12,6 +12,7 @@ from shoal.model.machine.removed_positions import Removed
 SELECTIONS_REMEMBERED: Final = 100
 NAMES_REMEMBERED: Final = 5_000
 """The limit for the recent cuts, in which each stream, type and tag counts as one name."""
+LOGGED_STREAMS: Final = 10_000
 
 
 class Cut(NamedTuple):
@@ -34,6 +35,41 @@ class LastCut:
     selects: Callable[[str], bool]
     position: int = 0
     is_loaded: bool = False
+
+
+class Removal(NamedTuple):
+    """What a stream has lost: the events before `first_version`, of which the last was at `last_position`.
+
+    `remaining` is the number of events that it still had then. `was_emptied` says that it had none at some time, as
+    after a delete. The other fields then mean nothing.
+    """
+
+    was_emptied: bool
+    first_version: int = 0
+    last_position: int = 0
+    remaining: int = 0
+
+
+EMPTIED: Final = Removal(was_emptied=True)
+
+
+class RemovalLog:
+    """Collects the deletes and cuts of a store for one reader, which takes them from time to time."""
+
+    def __init__(self) -> None:
+        self._streams: dict[str, Removal] | None = {}
+
+    def add(self, stream_id: str, removal: Removal) -> None:
+        """Record a removal that the node has applied."""
+        if self._streams is not None and self._streams.get(stream_id) != EMPTIED:
+            self._streams[stream_id] = removal
+            if len(self._streams) > LOGGED_STREAMS:
+                self._streams = None
+
+    def take(self) -> dict[str, Removal] | None:
+        """Return what each stream has lost since the last call, or None if too many have lost something."""
+        streams, self._streams = self._streams, {}
+        return streams
 
 
 class Cuts:

@@ -84,6 +84,8 @@ def _is_name(parent: str, key: str, *, is_beside: bool) -> bool:
 
 def take_turns(path: FieldPath, names: Sequence[str]) -> list[str]:
     """Return the names that keep returning in the consecutive readings `names`, if most turns are theirs."""
+    if len({*names}) in {1, len(names)}:
+        return []
     # A turn is a run of equal names, so A A B A has two turns of A and one of B.
     turns = [(name, len([*run])) for name, run in groupby(names)]
     if _is_recipe(path, turns):

@@ -64,6 +64,8 @@ class _Stream:
     searched_through: int = 0
     """The version up to which the last search stands, unless one of the `constant` names changes."""
     constant: Names = dataclasses.field(default_factory=dict)
+    settled: frozenset[FieldPath] = frozenset()
+    """The fields with names, if sensors clearly take turns and each field is `constant` or tells them apart."""
     found: tuple[FieldPath, ...] = ()
     """The fields that tell its sensors apart, as the last search has found them."""
     adopted: tuple[FieldPath, ...] = ()
@@ -102,14 +104,16 @@ class SharedStreams:
     def note(self, event: Event, field: str, names: Names) -> bool:
         """Note the names that come with a field, and return whether the stream should be surveyed for them."""
         if (known := self._streams.get(event.stream_id)) is None:
-            known = self._streams[event.stream_id] = _Stream()
+            # The alarm sees all events of a new stream, so there is nothing to search for until their names change.
+            known = self._streams[event.stream_id] = _Stream(None if event.version else names)
         if field not in known.fields:
             known.fields += (field,)
         known.version = max(known.version, event.version)
         if is_new := names != known.names:
             known.names = names
             known.changes += 1
-            if any(names.get(path, name) != name for path, name in known.constant.items()):
+            has_new_field = known.settled and not known.settled.issuperset(names)
+            if has_new_field or any(names.get(path, name) != name for path, name in known.constant.items()):
                 known.searched_through = 0
         return is_new
 
@@ -200,13 +204,19 @@ class SharedStreams:
         turns = sum(one != other for one, other in pairwise(readings))
         known.searched_through = event.version + (turns - _UNCERTAIN_TURNS) // 2
         known.constant = {path: names[0] for path, names in evidence.columns.items() if len({*names}) == 1}
+        known.settled = frozenset()
         known.searched_changes = changes
-        known.shared = await self._advice(event, readings, searched)
+        known.shared = await self._advice(event, evidence.columns, readings, searched)
+        # No further search can part these sensors any more finely. If they turn out to be none, a survey notices that.
+        is_advised = known.shared and searched < _SEARCHED_EVENTS and not known.is_hidden
+        is_parted = evidence.columns.keys() <= {*known.constant, *known.found}
+        if is_advised and is_parted and turns > _UNCERTAIN_TURNS and known.changes == changes:
+            known.settled = frozenset(evidence.columns)
+            known.searched_through = event.version + _SEARCHED_EVENTS
         return len(readings)
 
-    async def _advice(self, last: Event, readings: Sequence[Names], searched: int) -> _Shared | None:
+    async def _advice(self, last: Event, columns: Mapping[FieldPath, Sequence[str]], readings: Sequence[Names], searched: int) -> _Shared | None:
         """Say how to give each sensor its own stream, if they clearly take turns."""
-        columns = _columns(readings)
         turns = {path: found for path, names in columns.items() if (found := take_turns(path, names))}
         if not turns:
             return None

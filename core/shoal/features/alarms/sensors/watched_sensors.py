@@ -52,7 +52,7 @@ from shoal.model.series.outages import SHORTEST_US
 from shoal.model.series.series import field_path, number_in
 from shoal.model.series.sieve import Sieve
 from shoal.sensors.home_assistant import described_by
-from shoal.sensors.latest.fields import is_fault, is_unusable
+from shoal.sensors.latest.fields import RECENT_EVENTS, is_fault, is_unusable
 from shoal.sensors.latest.reading import read_latest
 from shoal.sensors.namesakes import namesakes_of
 from shoal.sensors.shown import ShownField, ShownStream, heading, shown_value
@@ -61,6 +61,7 @@ from shoal.sensors.successors import successors
 from shoal.sensors.topics import topic_of
 from shoal.sensors.well_known import CO2_PERCENT_UP_TO
 from shoal.store.common.ports import Scope
+from shoal.store.state.cuts import Removal
 from shoal.types import NO_STREAM, Event, timestamp
 
 SURVEYED_STREAMS: Final = 50
@@ -78,7 +79,7 @@ _REST_OF_BACKLOG_MS: Final = 10_000
 FIRST_CONNECTION_MS: Final = 12 * 3_600_000
 """The longest wait for a sensor after its input has started, so that a nightly restart cannot hide its loss."""
 _NO_VALUE: Final = Verdict("failed")
-_CACHED_WORDINGS: Final = 512
+_CACHED_WORDINGS: Final = 2_048
 _NAMED_TYPES: Final = 4
 _NAMED_DETECTORS: Final = 16
 _FORMER_TYPE_US: Final = 86_400_000_000
@@ -163,8 +164,10 @@ class WatchedSensors:
         self._namesakes = namesakes_of(self._store)
         # A qualifier is the part of a stream's id that tells it apart from other streams with the same title.
         self._qualifiers = dict[str, str]()
+        self._titles = dict[str, str]()
         self._successors: dict[str, list[str]] = {}
-        self._wordings: dict[tuple[object, ...], Wording] = {}
+        self._wordings: dict[str, dict[tuple[object, ...], Wording]] = {}
+        self._wordings_made = 0
         self._cached_rules: dict[str, FieldRules] = {}
         self._announced = set(state.announced)
         """The streams that have had a description. One that loses its description counts as removed."""
@@ -182,7 +185,7 @@ class WatchedSensors:
         self.batteries = Batteries(self._store.name, self._namesakes, low)
         self.detectors = OtherDetectors(condition, state, sources)
         self.shared = SharedStreams(condition, state, sources, self._shown)
-        self._deletes = self._store.deletes
+        self._removals = self._store.removal_log()
         # `_follow_descriptions` adds the streams whose descriptions have changed, and `reworded` takes them out.
         self._reworded: set[str] = set()
         self._outages = sources.outages
@@ -326,7 +329,7 @@ class WatchedSensors:
             if event.version == sensor.version and (said := described_by(event)) != sensor.said:
                 sensor.said = said
                 sensor.field = None
-                self._wordings.clear()
+                self._wordings.pop(event.stream_id, None)
                 self._cached_rules.pop(event.stream_id, None)
 
     def judge(self, stream_id: str, event_type: str, found: Found, order: Order) -> Verdict:
@@ -399,13 +402,14 @@ class WatchedSensors:
         shared = CO2_PERCENT_UP_TO + (number is not None and number > CO2_PERCENT_UP_TO)
         representative = sample if number is None else float(number if number in {0, 1} else shared)
         # The key includes the type, because True equals 1.0.
-        if (
-            key := (stream_id, event_type, detector, type(representative), representative)
-        ) not in self._wordings:
-            if len(self._wordings) >= _CACHED_WORDINGS:
+        key = (event_type, detector, type(representative), representative)
+        if (wording := self._wordings.get(stream_id, {}).get(key)) is None:
+            self._wordings_made += 1
+            if self._wordings_made % _CACHED_WORDINGS == 0:
                 self._wordings.clear()
-            self._wordings[key] = self._wording(stream_id, event_type, representative, detector)
-        return self._wordings[key]
+            wording = self._wording(stream_id, event_type, representative, detector)
+            self._wordings.setdefault(stream_id, {})[key] = wording
+        return wording
 
     def _shown(self, stream_id: str, event_type: str, value: object, field: str) -> ShownField:
         return self.wording(
@@ -447,8 +451,17 @@ class WatchedSensors:
             await self._namesakes.refresh(self._store)
             await self.detectors.follow()
         if self._qualifiers is not self._namesakes.qualifiers:
+            # A stream's name in a message also depends on whether the stream still exists.
+            titles = self._namesakes.titles
+            self._wordings = {
+                name: each
+                for name, each in self._wordings.items()
+                if name in titles
+                and name in self._titles
+                and self._qualifiers.get(name) == self._namesakes.qualifiers.get(name)
+            }
             self._qualifiers = self._namesakes.qualifiers
-            self._wordings.clear()
+            self._titles = titles
 
     async def _follow_descriptions(self) -> None:
         if (index := await self._store.descriptions.index()) is self._index:
@@ -476,9 +489,10 @@ class WatchedSensors:
         if self._sensors:
             await self._namesakes.refresh(self._store)
         now_ms = self._clock.monotonic_ms()
-        if self.batteries.follow(self._index) or self._deletes != self._store.deletes:
-            self._deletes = self._store.deletes
-            for sensor in self._sensors.values():
+        removals = self._removals.take()
+        concerns_all = self.batteries.follow(self._index) or removals is None
+        for name, sensor in self._sensors.items() if concerns_all or removals else ():
+            if concerns_all or self._is_affected(name, sensor, removals or {}):
                 sensor.due_ms = min(sensor.due_ms, now_ms)
         if all(each.due_ms > now_ms for each in self._sensors.values()):
             return
@@ -510,6 +524,23 @@ class WatchedSensors:
             for sensor in due.values():
                 sensor.due_ms = now_ms
             raise
+
+    def _is_affected(self, name: str, sensor: _Sensor, removals: Mapping[str, Removal]) -> bool:
+        """Return whether a survey may find something else about a sensor because of `removals`."""
+        if any(each in removals for each in (*self._successors.get(name, ()), *self.batteries.streams_of(name))):
+            return True
+        if (removal := removals.get(name)) is None:
+            return False
+        # A working sensor is judged by its newest events, so it does not matter that older ones are cut.
+        is_working = sensor.field and not (sensor.loss or sensor.fate or sensor.is_stray or sensor.doubted)
+        return (
+            removal.was_emptied
+            or removal.remaining < RECENT_EVENTS
+            or sensor.version < removal.first_version
+            or not is_working
+            or name in self._successors
+            or name in self.batteries.low
+        )
 
     def _told_ms(self, sensor: _Sensor) -> int:
         """Return when the loss of a sensor will have lasted for `LOST_MS`."""
@@ -566,7 +597,7 @@ class WatchedSensors:
         if (old_field and (old_field.label, old_field.unit)) != (
             new_field and (new_field.label, new_field.unit)
         ):
-            self._wordings.clear()
+            self._wordings.pop(name, None)
         sensor.field = new_field
         sensor.title = stream.title
         in_use = {
