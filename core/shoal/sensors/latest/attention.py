@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 from msgspec.structs import replace
 
 from shoal.model.descriptions.index import DescriptionIndex
-from shoal.sensors.latest.reading import read_latest
+from shoal.sensors.latest.result_cache import cached_latest
 from shoal.sensors.shown import LOW_BATTERY, ShownField, ShownStream
 from shoal.sensors.states import stored_text
 from shoal.store.common.ports import Scope, StreamSearch
@@ -95,7 +95,7 @@ class Attention:
         async with self._lock:
             found = await self._examine(store, [*islice(self._unindexed, LISTED_STREAMS)])
             found |= await self._step(store)
-            # Time and deletes end a need without any event, so what is listed is read afresh.
+            # Time and deletes end a need without any event, so what is listed is judged afresh.
             listed = islice(self._most_urgent(allows), LISTED_STREAMS)
             found |= await self._examine(store, [name for name in listed if name not in found])
             names = self._most_urgent(allows)
@@ -134,7 +134,7 @@ class Attention:
         found = {}
         for at in range(0, len(names), _READ_TOGETHER):
             batch = names[at : at + _READ_TOGETHER]
-            streams = await read_latest(store, batch, Scope())
+            streams = await cached_latest(store, batch, Scope())
             now_us = store.scans.context.clock_state().reading.epoch_us
             for name in batch:
                 self._urgencies.pop(name, None)

@@ -21,7 +21,6 @@ from shoal.http.protocol.params import (
 from shoal.http.protocol.routing import Response, RouteTable
 from shoal.http.routes.store.series import SEARCHED_STREAMS, next_link
 from shoal.model.encoding.names import check_text
-from shoal.sensors.latest.reading import read_latest
 from shoal.sensors.namesakes import namesakes_of, qualifiers_of
 from shoal.sensors.search import matches, only_described, with_candidates
 from shoal.sensors.shown import ShownStream, shortened
@@ -70,6 +69,8 @@ class LatestStreams(msgspec.Struct, frozen=True):
 )
 async def latest(call: Call, query: LatestRead) -> web.StreamResponse:
     """Respond with a page of streams, each with the time of its latest event and its latest values."""
+    from shoal.sensors.latest.result_cache import cached_latest  # A node without an open page never needs it.
+
     texts = {
         name: getattr(query, name)
         for name in ("stream", "stream_pattern", "prefix", "exclude_prefix", "search", "after")
@@ -106,7 +107,7 @@ async def latest(call: Call, query: LatestRead) -> web.StreamResponse:
         # indexed, so `with_values` does not drop it.
         streams += (
             shortened(each) if query.stream is None else each
-            for each in await read_latest(call.store, wanted, scope)
+            for each in await cached_latest(call.store, wanted, scope)
             if each.fields or each.incomplete or not query.with_values
         )
     # The next page begins after the last stream returned if the page overflows, and else after the last examined.
