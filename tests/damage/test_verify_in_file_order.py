@@ -14,10 +14,10 @@ import pytest
 
 from shoal.storage.tables import verify_store
 from shoal.storage.tables.database import Database, open_connection
+from shoal.storage.tables.event_chains import Chains
 from shoal.storage.tables.schema import STORE_MIGRATIONS
 from shoal.storage.tables.verify_indexes import EVENT_INDEXES, OTHER_INDEXES
 from shoal.storage.tables.verify_roll_ups import BY_TIME
-from shoal.storage.tables.event_chains import Chains
 from shoal.storage.tables.verify_store import Bookmark, Effect, Findings, StoreVerifier
 from shoal.storage.verify import GradualCheck
 from shoal.types import ANY_VERSION, NewEvent, StreamWrite

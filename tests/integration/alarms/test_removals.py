@@ -61,6 +61,17 @@ async def test_a_removal_makes_an_alarm_read_no_sensor_again(lab, reads, conditi
     assert reads == []
 
 
+async def test_one_stream_is_read_to_replace_the_deleted_proof_that_the_field_exists(lab, reads):
+    for stream in TANKS:
+        await lab.add(stream, 20)
+    await lab.set(HOT)
+    await lab.store.streams.delete(TANKS[0])
+    reads.clear()
+    await lab.after()
+    assert reads.count("read_page") == 1
+    assert lab.alarms.get("a").view().warning is None
+
+
 async def test_a_silence_alarm_lists_its_streams_again_only_if_one_was_deleted(lab, reads):
     for stream in (*TANKS, "log"):
         await report(lab, stream)
@@ -111,7 +122,9 @@ async def test_a_late_reading_counts_once_the_newer_ones_are_cut(lab):
 @pytest.mark.parametrize(
     ("others", "keep"), [(0, 0), (0, 1), (20, 20)], ids=["deleted", "pace cut", "field cut"]
 )
-async def test_a_sensor_is_surveyed_at_once_if_a_removal_takes_what_it_was_judged_by(lab, reads, others, keep):
+async def test_a_sensor_is_surveyed_at_once_if_a_removal_takes_what_it_was_judged_by(
+    lab, reads, others, keep
+):
     await report(lab, "a", [{"celsius": 20}] * 20)
     for _ in range(others):
         await report(lab, "a", [{"other": 1}])
@@ -123,41 +136,36 @@ async def test_a_sensor_is_surveyed_at_once_if_a_removal_takes_what_it_was_judge
     assert "read_latest" in reads
 
 
-def forget_all_after_removals(holder):
-    take = holder._removals.take
-    holder._removals.take = lambda: None if take() != {} else {}
-
-
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("condition", [FROZEN, HOT], ids=["frozen", "hot"])
-async def test_an_alarm_tells_the_same_as_one_that_reads_everything_again(lab, condition, seed):
+async def test_an_alarm_tells_the_same_with_and_without_cuts(lab, condition, seed):
     random = Random(seed)
-    await lab.set(condition, 300)
-    await lab.set(condition, 300, "thorough")
-    alarms = [lab.alarms.get("a"), lab.alarms.get("thorough")]
-    forget_all_after_removals(alarms[1]._probe)
+    for site in ("cut", "whole"):
+        await lab.set(condition | {"stream": f"{site}-*"}, 300, site)
     values = dict.fromkeys(TANKS, 40)
+    # This many of a stream's events reach back to its newest reading.
+    needed = dict.fromkeys(TANKS, 0)
     incidents = 0
-    for step in range(80):
-        for stream in TANKS:
+    for _ in range(80):
+        for tank in TANKS:
             if random.random() < 0.08:
-                values[stream] = random.choice([20, 40, 41, None])
-            # Each sensor is silent for a while.
-            if (step // 10 + TANKS.index(stream)) % 4:
-                await lab.add(stream, values[stream], random.choice([None] * 8 + [30, 200]))
-        stream = random.choice(TANKS)
-        if random.random() < 0.4 and await lab.store.streams.exists(stream):
-            keep = random.choice([0, 1, 1, 3, 3, 17, 17, 20])
-            await (cut(lab, stream, keep) if keep else lab.store.streams.delete(stream))
-        concluded = []
-        for alarm in alarms:
-            await alarm._evaluate()
-            notices = alarm.state.waiting_for(0)
-            concluded.append(sorted(each.message for each in notices))
-            for notice in notices:
-                alarm.state.delivered(0, notice)
-        assert concluded[0] == concluded[1]
-        incidents += len(concluded[0])
-        lab.clock.advance(50_000)
+                values[tank] = random.choice([20, 40, 41, None])
+            ago_s = random.choice([None] * 8 + [30, 210])
+            needed[tank] = needed[tank] + 1 if ago_s or values[tank] is None else 1
+            for site in ("cut", "whole"):
+                await lab.add(f"{site}-{tank}", values[tank], ago_s)
+        told = await lab.after()
+        tank = random.choice(TANKS)
+        if random.random() < 0.05:
+            for site in ("cut", "whole"):
+                await lab.store.streams.delete(f"{site}-{tank}")
+        else:
+            await cut(lab, f"cut-{tank}", needed[tank] + random.choice([0, 2, 20]))
+        # The incidents within a backlog are read from the events, so a cut can hide them.
+        told = [each for each in told + await lab.after(50) if not each.startswith("past")]
+        assert sorted(each.replace("cut-", "whole-") for each in told if "cut-" in each) == sorted(
+            each for each in told if "whole-" in each
+        )
+        incidents += len(told)
     assert incidents

@@ -16,7 +16,7 @@ from shoal.storage.engine.damage import Damage
 from shoal.store.common.ports import Scope
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.http_node import running_node
-from tests.support.fixtures.nodes import opened, commit, small
+from tests.support.fixtures.nodes import commit, opened, small
 
 NAMES = ["a", "b", "c", "d"]
 EARLIER_US = 1_700_000_000_000_000
@@ -38,13 +38,17 @@ def read(monkeypatch):
     """The streams whose latest values were computed."""
     names = []
     monkeypatch.setattr(
-        result_cache, "read_latest", lambda store, ids, scope: names.extend(ids) or read_latest(store, ids, scope)
+        result_cache,
+        "read_latest",
+        lambda store, ids, scope: names.extend(ids) or read_latest(store, ids, scope),
     )
     return names
 
 
 async def send(store, stream, value, at_us=None):
-    await store.streams.append(stream, ANY_VERSION, [NewEvent("read", {"temperature": value}, occurred_at=at_us)])
+    await store.streams.append(
+        stream, ANY_VERSION, [NewEvent("read", {"temperature": value}, occurred_at=at_us)]
+    )
 
 
 async def value_of(store, stream, *patterns):

@@ -72,7 +72,11 @@ class FieldCache:
         if values is None:
             # Avoid `event.data`, which would keep the decoded payload in memory.
             data = decode_payload(event.data_raw, event.content_type)
-            values = {name: found for name, path in self._paths.items() if (found := _find(data, path, with_names=name in self._watched))}
+            values = {
+                name: found
+                for name, path in self._paths.items()
+                if (found := _find(data, path, with_names=name in self._watched))
+            }
             self._values[event.position] = values
             self._bytes += _size(values)
             while self._bytes > CACHE_BYTES:

@@ -29,7 +29,7 @@ def related_ids(metadata: bytes | None, media_type: str | None) -> dict[str, str
         return _of_cbor(metadata)
     if media_type not in (None, JSON):
         return {}
-    ids = {}
+    ids: dict[str, str] = {}
     try:
         fields = _decode_fields(metadata)
         for key in KEYS:

@@ -6,9 +6,9 @@ import math
 import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
 from itertools import pairwise
 from types import MappingProxyType
-from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from shoal.base.tagged import Sum, is_number, read_tag

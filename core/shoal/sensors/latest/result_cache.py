@@ -56,7 +56,12 @@ class ResultCache:
             # A later read may find more in a stream that is sampled or still being indexed. A failed value is replaced
             # by one from the stream that this one continues, if the token may read that.
             is_final = not each.sampled and each.incomplete not in {"indexing", "damaged"}
-            if is_current and is_final and each.stream_id in unchanged and not index.continued(each.stream_id):
+            if (
+                is_current
+                and is_final
+                and each.stream_id in unchanged
+                and not index.continued(each.stream_id)
+            ):
                 self._keep(each)
         return [found[name] for name in stream_ids if name in found]
 

@@ -67,8 +67,23 @@ class Chains:
         for row in rows:
             # `at` is the position, `kind` the type, `key` the event id, `us` the store's timestamp, `read_us` the
             # clock's reading, and `when` the sender's time. A `form` is a media type.
-            at, number, version, kind, key, own, us, read_us, data, form, meta, meta_form, tags, chain, when = (
- row if len(row) > _FIRST_COLUMNS else (*row, None))
+            (
+                at,
+                number,
+                version,
+                kind,
+                key,
+                own,
+                us,
+                read_us,
+                data,
+                form,
+                meta,
+                meta_form,
+                tags,
+                chain,
+                when,
+            ) = row if len(row) > _FIRST_COLUMNS else (*row, None)
             stream = streams.get(number) or self._begin(sql, number, version)
             if kind not in types:
                 types[kind] = self._connection.execute("SELECT name FROM type WHERE id = ?", (kind,)).get

@@ -24,9 +24,9 @@ from shoal.storage.engine.engine import Engine
 from shoal.storage.series.roll_up_rows import KEPT, ROWS, OutgoingRollUps, living_lives
 from shoal.storage.tables import roll_ups_db
 from shoal.storage.tables.database import file_bytes, open_connection, read_meta, read_transaction, wal_bytes
+from shoal.storage.tables.event_chains import Chains
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.schema import RECHAINED, SALVAGED, SCHEMAS, columns_at
-from shoal.storage.tables.event_chains import Chains
 from shoal.storage.tables.verify_store import Findings, StoreVerifier, altered_events, are_indexed
 from shoal.storage.transfer.chunk_format import (
     CATALOG_STORE,

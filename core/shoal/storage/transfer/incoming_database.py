@@ -319,7 +319,7 @@ class IncomingStore(Incoming):
             # One statement for each entry would take three times as long.
             while values := [*chain.from_iterable(islice(ordered, STATEMENT_ROWS))]:
                 marks = ",".join(["(?, ?)"] * (len(values) // 2))
-                self.connection.execute(f"INSERT OR FAIL INTO {table} VALUES {marks}", values)
+                self.connection.execute(f"INSERT OR FAIL INTO {table} VALUES {marks}", values)  # noqa: S608 - as above
                 inserted += STATEMENT_ROWS
                 if inserted % SLICE_ROWS == 0:
                     self._commit_step()
@@ -335,7 +335,9 @@ class IncomingStore(Incoming):
     def _tag_entries(self) -> Generator[Entry]:
         execute = self.connection.execute
         tag_ids = dict(execute("SELECT name, id FROM tag"))
-        with closing(execute("SELECT position, tags FROM event WHERE tags NOT NULL ORDER BY position")) as rows:
+        with closing(
+            execute("SELECT position, tags FROM event WHERE tags NOT NULL ORDER BY position")
+        ) as rows:
             for position, raw in rows:
                 for tag in set(decode_tags(raw)):
                     yield tag_ids.get(tag), position

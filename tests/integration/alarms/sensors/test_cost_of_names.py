@@ -48,5 +48,7 @@ async def test_sensors_that_take_turns_are_searched_again_only_for_a_further_nam
     for _ in range(20):
         assert await send(lab, "radios", *each_sensor) == []
     assert searches == []
-    await send(lab, "radios", {"id": 1, "node": "barn", "celsius": 20}, {"id": 1, "node": "shed", "celsius": 20})
+    await send(
+        lab, "radios", {"id": 1, "node": "barn", "celsius": 20}, {"id": 1, "node": "shed", "celsius": 20}
+    )
     assert lab.alarms.get("a")._sensors.shared.paths("radios") == (("id",), ("node",))

@@ -215,7 +215,13 @@ class SharedStreams:
             known.searched_through = event.version + _SEARCHED_EVENTS
         return len(readings)
 
-    async def _advice(self, last: Event, columns: Mapping[FieldPath, Sequence[str]], readings: Sequence[Names], searched: int) -> _Shared | None:
+    async def _advice(
+        self,
+        last: Event,
+        columns: Mapping[FieldPath, Sequence[str]],
+        readings: Sequence[Names],
+        searched: int,
+    ) -> _Shared | None:
         """Say how to give each sensor its own stream, if they clearly take turns."""
         turns = {path: found for path, names in columns.items() if (found := take_turns(path, names))}
         if not turns:

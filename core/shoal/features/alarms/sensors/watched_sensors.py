@@ -527,7 +527,9 @@ class WatchedSensors:
 
     def _is_affected(self, name: str, sensor: _Sensor, removals: Mapping[str, Removal]) -> bool:
         """Return whether a survey may find something else about a sensor because of `removals`."""
-        if any(each in removals for each in (*self._successors.get(name, ()), *self.batteries.streams_of(name))):
+        if any(
+            each in removals for each in (*self._successors.get(name, ()), *self.batteries.streams_of(name))
+        ):
             return True
         if (removal := removals.get(name)) is None:
             return False
