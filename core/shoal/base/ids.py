@@ -7,7 +7,6 @@ whole index, and each commit would write many more pages to the disk.
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Callable
 from struct import Struct
 from uuid import UUID
@@ -24,7 +23,6 @@ _VERSION = 7 << 12
 _COUNTER_BITS = 12
 _COUNTER = (1 << _COUNTER_BITS) - 1
 _MS = (1 << 48) - 1
-_CANONICAL = re.compile("[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}").fullmatch
 
 
 class EventIds:
@@ -69,9 +67,15 @@ class EventIds:
 
 def pack(text: str) -> bytes | str:
     """Convert an event id to its stored form: 16 bytes for a canonical lower-case UUID, or else the text itself."""
-    if len(text) == 36 and _CANONICAL(text):
-        return bytes.fromhex(text.replace("-", ""))
-    return text
+    # A regular expression takes twice as long, and this runs for each causation id and correlation id.
+    if len(text) != 36 or text[8:24:5] != "----":
+        return text
+    digits = text.replace("-", "")
+    try:
+        packed = bytes.fromhex(digits)
+    except ValueError:
+        return text
+    return packed if len(digits) == 32 and packed.hex() == digits else text
 
 
 def unpack(stored: bytes | str) -> str:

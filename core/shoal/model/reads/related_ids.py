@@ -33,11 +33,18 @@ def related_ids(metadata: bytes | None, media_type: str | None) -> dict[str, str
     try:
         fields = _decode_fields(metadata)
         for key in KEYS:
-            if key in fields and (raw := bytes(fields[key]))[:1] == b'"' and raw != b'""':
-                ids[key] = _decode_text(raw)
+            if key in fields and (text := _text_in(fields[key])):
+                ids[key] = text
     except (msgspec.DecodeError, UnicodeDecodeError):
         return {}
     return ids
+
+
+def _text_in(value: msgspec.Raw) -> str:
+    try:
+        return _decode_text(value)
+    except msgspec.ValidationError:
+        return ""
 
 
 def _of_cbor(metadata: bytes) -> dict[str, str]:

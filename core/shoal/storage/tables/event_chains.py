@@ -65,29 +65,14 @@ class Chains:
             "WHERE s.id = ?"
         )
         for row in rows:
-            # `at` is the position, `kind` the type, `key` the event id, `us` the store's timestamp, `read_us` the
-            # clock's reading, and `when` the sender's time. A `form` is a media type.
-            (
-                at,
-                number,
-                version,
-                kind,
-                key,
-                own,
-                us,
-                read_us,
-                data,
-                form,
-                meta,
-                meta_form,
-                tags,
-                chain,
-                when,
-            ) = row if len(row) > _FIRST_COLUMNS else (*row, None)
+            full: Sequence[Any] = row if len(row) > _FIRST_COLUMNS else (*row, None)
+            # `at` is the position, `kind` the type, `key` the event id, `us` the store's timestamp, `read` the clock's
+            # reading, and `when` the sender's time. A `form` is a media type.
+            at, number, version, kind, key, own, us, read, data, form, meta, m_form, tags, chain, when = full
             stream = streams.get(number) or self._begin(sql, number, version)
             if kind not in types:
                 types[kind] = self._connection.execute("SELECT name FROM type WHERE id = ?", (kind,)).get
-            fields = (stream.name, version, at, key, types[kind], us, data, form, meta, meta_form, tags)
+            fields = (stream.name, version, at, key, types[kind], us, data, form, meta, m_form, tags)
             problem = None
             # Damage can give a value any type.
             if type(version) is not int or type(stream.version) is not int or type(stream.chain) is not bytes:
@@ -96,7 +81,7 @@ class Chains:
                 continue
             elif version != stream.version + 1:
                 problem = f"version {stream.version + 1} is missing before it"
-            elif link(stream.chain, fields, bool(own), us if read_us is None else read_us, when) != chain:
+            elif link(stream.chain, fields, bool(own), us if read is None else read, when) != chain:
                 problem = "the event is not what was stored"
             stream.version = version
             stream.chain = chain
