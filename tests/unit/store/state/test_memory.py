@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from shoal.model.machine.head import Head
 from shoal.model.machine.machine import RowsAppended, StoreState, StreamDeleted
+from shoal.model.machine.roll_ups import RollUpsChanged
 from shoal.store.state import memory as module
 from shoal.store.state.memory import StoreMemory
 from shoal.types import EventFilter, Query, QueryItem
@@ -228,3 +229,11 @@ def test_what_a_reader_was_told_is_hidden_never_changes(memory):
     during = memory.hidden()
     memory.forget(7, 6)
     assert (before, during, memory.hidden()) == ({}, {"a": 4}, {})
+
+
+def test_a_change_of_roll_ups_alone_is_reported():
+    memory = StoreMemory(StoreState())
+    changed = []
+    memory.on_change = changed.extend
+    memory.apply(1, RollUpsChanged("tank", 0, ()))
+    assert changed == ["tank"]
