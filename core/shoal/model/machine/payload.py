@@ -232,6 +232,8 @@ def check_media_type(declared: Any, pointer: str = "/data_content_type") -> str 
 
     JSON is stored as None, and CBOR is stored without its parameters. Other types are stored unchanged.
     """
+    if type(declared) is str and declared == JSON:
+        return None
     match = None
     if type(declared) is str and len(declared) <= _MEDIA_TYPE_LENGTH:
         match = _MEDIA_TYPE.fullmatch(declared)
