@@ -67,6 +67,13 @@ def _canonical(raw: bytes, content_type: str | None, exact: bool) -> _Canonical:
 
 
 def _plain(value: Any, exact: bool) -> Any:  # noqa: FBT001 - an internal helper
+    """Return a decoded value in its canonical form. An object is changed in place."""
+    if type(value) is dict:
+        for key, member in value.items():
+            # Most members are texts or fractions, which stay as they are.
+            if type(member) is not str and (type(member) is not float or member.is_integer()):
+                value[key] = _plain(member, exact)
+        return value
     if type(value) is Decimal:
         if not exact:
             raise ValueError(
@@ -77,10 +84,6 @@ def _plain(value: Any, exact: bool) -> Any:  # noqa: FBT001 - an internal helper
         if type(value) is Decimal:
             return msgspec.msgpack.Ext(_EXACT, str(value).encode())
     kind = type(value)
-    if kind is dict:
-        return {
-            key: member if type(member) is str else _plain(member, exact) for key, member in value.items()
-        }
     if kind is list:
         return [_plain(item, exact) for item in value]
     if kind is float and value.is_integer():
