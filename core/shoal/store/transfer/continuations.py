@@ -123,15 +123,12 @@ async def fit_at_centre(streams: Streams, beginning: Beginning, usual: Fit) -> F
     return usual._replace(gap=None if usual.is_unmarked else usual.gap, is_continued=True)
 
 
-async def why_too_late(streams: Streams, first: Event, *, is_renamed: bool) -> str | None:
+async def why_too_late(streams: Streams, first: Event, oldest: Event, *, is_renamed: bool) -> str | None:
     """Return why a stream that the file has from its beginning must not follow what the store has of it, or None.
 
     Unrelated streams of one name may merge. But a renamed stream is the store's own, whatever their versions are.
+    `first` is the stream's first event in the file, and `oldest` is its first one in the store.
     """
-    page = await first_page(streams, first.stream_id)
-    if page is None:
-        return None
-    oldest = page.events[0]
     if (oldest.version == 0 and not is_renamed) or oldest.event_id == first.event_id:
         return None
     if oldest.clock_us < first.clock_us or await _fate_of(streams, first) != "unknown":

@@ -28,12 +28,17 @@ class Duplicates:
         # This caches the *beginning* of each stream, which is its first readable version.
         self._beginnings: dict[str, int] = {}
 
-    async def add(self, streams: Streams, result: Appended, events: Sequence[NewEvent]) -> None:
-        """Count the duplicates among `events`, whose append returned `result`."""
+    async def add(
+        self, streams: Streams, result: Appended, events: Sequence[NewEvent], *, is_whole: bool = False
+    ) -> None:
+        """Count the duplicates among `events`, whose append returned `result`.
+
+        `is_whole` says that the stream is known to have its beginning, which saves the read.
+        """
         # `duplicate` means that all events were stored before. Otherwise `skipped` counts those that were.
         count = len(events) if result.duplicate else result.skipped
         try:
-            removed = count and await self._count_removed(streams, result, events)
+            removed = await self._count_removed(streams, result, events) if count and not is_whole else 0
         except Forbidden:
             self.unchecked += count
         else:
