@@ -32,13 +32,18 @@ def read_json(text: str | bytes, what: str) -> Any:
     Raises InvalidRequest with the input's name (`what`), a reason and a remedy.
     """
     raw = os.fsencode(text) if isinstance(text, str) else text
+    check_json_text(raw, what)
+    return exact_value(raw, None)
+
+
+def check_json_text(raw: bytes, what: str) -> None:
+    """Like `read_json`, but without a result."""
     try:
         check_json(raw, UNLIMITED)
     except InvalidRequest as error:
         remedy = _remedy(raw, error.detail)
         detail = f"{what} is {error.detail}" + (f"; {remedy}" if remedy else "")
         raise InvalidRequest(detail, pointer=what) from error
-    return exact_value(raw, None)
 
 
 def _remedy(raw: bytes, detail: str) -> str:

@@ -85,6 +85,8 @@ def with_year_first(date: re.Match[str], order: str) -> str:
 
 def is_bare_date(text: str) -> bool:
     """Return whether `text` is just a date, in either order of day and month."""
+    if ":" in text:
+        return False
     date = DAY_AND_MONTH.search(text)
     texts = [with_year_first(date, order) for order in fitting_orders(date)] if date else [text]
     return any(map(_read_plain_date, texts))

@@ -23,7 +23,7 @@ from shoal.base.patterns import STRING_CONTENT
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.cbor import decode_cbor
 from shoal.types import BINARY, JSON, Limits, NewEvent
-from shoal_host.arguments.json_text import read_json
+from shoal_host.arguments.json_text import check_json_text
 from shoal_host.event_files.lines import LINE_BYTES, Lines
 from shoal_host.event_files.records import Record
 from shoal_host.terminal.exits import one_line
@@ -87,7 +87,7 @@ def whole_event(raw: bytes, place: str) -> NewEvent:
         raise InvalidRequest(
             f"{place} is not an event, but part of an export: store the file with `shoal import`"
         )
-    read_json(raw, place)
+    check_json_text(raw, place)
     try:
         whole = msgspec.json.decode(raw, type=_WholeEvent)
     except msgspec.ValidationError as error:
@@ -129,7 +129,12 @@ def allowing_nan(make: MakeEvent, no_readings: Counter[str]) -> MakeEvent:
     """Return `make` for JSON in which NaN and the infinities mean null. They are counted by name in `no_readings`."""
 
     def make_with_nulls(raw: bytes, place: str) -> NewEvent:
-        raw, names = _with_nulls(raw)
+        try:
+            return make(raw, place)
+        except InvalidRequest:
+            raw, names = _with_nulls(raw)
+            if not names:
+                raise
         event = make(raw, place)
         for name in map(bytes.decode, names):
             no_readings[name if name in no_readings or len(no_readings) < _NAMES_COUNTED else "..."] += 1
@@ -191,7 +196,7 @@ def event_of(common: NewEvent) -> MakeEvent:
     """Return a function that turns JSON text into a copy of the event `common`, with that text as its data."""
 
     def make(raw: bytes, place: str) -> NewEvent:
-        read_json(raw, place)
+        check_json_text(raw, place)
         return msgspec.structs.replace(common, data=raw.strip(), data_content_type=JSON)
 
     return make

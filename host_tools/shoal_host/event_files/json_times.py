@@ -6,9 +6,9 @@ from collections.abc import Iterable, Iterator
 from decimal import Decimal
 from typing import Any
 
+from shoal.base.decimals import exact_value
 from shoal.errors import InvalidRequest
 from shoal.model.series.series import field_name, field_path, leaves, value_at
-from shoal_host.arguments.json_text import read_json
 from shoal_host.event_files.cells import shown
 from shoal_host.event_files.dates import check_day_is_whole
 from shoal_host.event_files.layout import TableOptions
@@ -40,13 +40,9 @@ def time_texts(records: Iterable[Record], options: TableOptions) -> Iterator[tup
     """Yield each record with its data and the text of its time. Raises InvalidRequest."""
     paths = {name: field_path(name, "--time-column") for name in options.time_columns}
     for record in records:
-        place = f"line {record.line}"
-        data = read_json(record.event.data, place)
-        yield (
-            record,
-            data,
-            " ".join(_as_text(value_at(data, path), name, place) for name, path in paths.items()),
-        )
+        data = exact_value(record.event.data, None)
+        texts = [_as_text(value_at(data, path), name, record.line) for name, path in paths.items()]
+        yield record, data, " ".join(texts)
 
 
 def _texts(data: Any) -> Iterator[tuple[str, str]]:
@@ -55,7 +51,7 @@ def _texts(data: Any) -> Iterator[tuple[str, str]]:
             yield field_name(steps), value
 
 
-def _as_text(value: Any, name: str, place: str) -> str:
+def _as_text(value: Any, name: str, line: int) -> str:
     if isinstance(value, str):
         return value.strip()
     if type(value) is int:
@@ -64,6 +60,6 @@ def _as_text(value: Any, name: str, place: str) -> str:
         # Some programs write a Unix time with an exponent. A double still has its microseconds.
         return f"{Decimal(repr(float(value))):f}"
     raise InvalidRequest(
-        f"{place} has no time in the field {shown(name)}: correct the line, or pass another --time-column. "
+        f"line {line} has no time in the field {shown(name)}: correct the line, or pass another --time-column. "
         "Name a nested field with dots, as in meta.time"
     )

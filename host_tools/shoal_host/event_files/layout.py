@@ -55,6 +55,8 @@ _UNIT: Final = re.compile(
     r"|[mkM]?(V|A|W|Wh|Hz)|[mck]?m|[mk]?g|m?[slL]|min|h|pp[mb]|lu?x|dB[mA]?|mph|psi|rpm|RH|pH|[Vv]olts?|[Cc]elsius"
     r"|TS|RN|Smp|Avg|Min|Max|Tot|Std|(?i:[ymdhs]{2,4}([-/.: ][ymdhs]{2,4})+)|UTC|-"
 )
+TABLES: Final = frozenset({"csv", "tsv"})
+"""The formats that are tables."""
 
 
 class TableOptions(NamedTuple):
@@ -144,7 +146,8 @@ class _Header(NamedTuple):
 
 def cleaned(row: list[str]) -> list[str]:
     """Return the cells without surrounding white space or a byte-order mark."""
-    return [cell.strip().removeprefix(_MARK) for cell in row]
+    cells = [*map(str.strip, row)]
+    return [cell.removeprefix(_MARK) for cell in cells] if _MARK in "".join(cells) else cells
 
 
 def fitted(cells: list[str], names: list[str]) -> list[str]:

@@ -56,6 +56,7 @@ class Lines:
         self.number = 0
         self.warn = warn
         self.growing = growing
+        self.is_file = isinstance(source, FilePart)  # whether all lines are there, so that no read waits
         self.has_end = True  # whether the last line returned ended with a line break
         # True if NUL bytes came directly before the last line returned. The start of that line may be missing.
         self.follows_zeros = False

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any, Final
 
 import msgspec
 
 from shoal.errors import InvalidRequest
-from shoal.model.time.timestamps import EARLIEST_US, LATEST_US
+from shoal.model.time.timestamps import EARLIEST_US, LATEST_US, microseconds_of
 from shoal.types import Metadata, NewEvent, timestamp
 from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.records import Record
 from shoal_host.event_files.repeated_hour import TimedRow, resolved
-from shoal_host.event_files.times import EPOCH
+from shoal_host.event_files.runs import in_runs
 
 OCCURRED_AT: Final = "occurred_at"
 """The metadata key under which a row's timestamp is stored, in addition to the event's own `occurred_at` field."""
@@ -28,21 +28,27 @@ def check_metadata(metadata: Metadata | None, source: str) -> None:
 
 def storable(when: datetime) -> datetime:
     """Return `when`, or raise ValueError if no event can have that time."""
-    if not EARLIEST_US <= (when - EPOCH) // timedelta(microseconds=1) <= LATEST_US:
+    if not (1 < when.year < 9999 or EARLIEST_US <= microseconds_of(when) <= LATEST_US):
         raise ValueError("is not a time in the years 1 to 9999: correct it")
     return when
 
 
-def timed_records(rows: Iterable[TimedRow], lines: Lines) -> Iterator[Record]:
-    """Yield the events of `rows` with their times. Raises InvalidRequest if a time stays ambiguous."""
-    for row in resolved(rows, lines):
-        misread = None if row.misread is None else _with_timestamp(row.event, row.misread)
-        yield Record(row.line, _with_timestamp(row.event, row.when), misread=misread)
+def timed_records(rows: Iterable[TimedRow], lines: Lines, metadata: Metadata | None) -> Iterator[Record]:
+    """Yield the events of `rows` with their times in microseconds. Raises InvalidRequest if a time stays ambiguous.
 
+    `metadata` is raw JSON or None. Each event gets it with its time as a further key, and with no key encoded again.
+    """
+    others = bytes(metadata).strip()[1:-1].strip() if isinstance(metadata, msgspec.Raw) else b""
+    beginning = b'{%b%b"%b":"' % (others, b"," * bool(others), OCCURRED_AT.encode())
 
-def _with_timestamp(event: NewEvent, when: datetime) -> NewEvent:
-    time = timestamp((when - EPOCH) // timedelta(microseconds=1))
-    return msgspec.structs.replace(event, metadata=_with_time(event.metadata, time), occurred_at=time)
+    def timed(event: NewEvent, when: datetime) -> NewEvent:
+        time_us = microseconds_of(when)
+        with_time = msgspec.Raw(b'%b%b"}' % (beginning, timestamp(time_us).encode()))
+        return msgspec.structs.replace(event, metadata=with_time, occurred_at=time_us)
+
+    for row in resolved(in_runs(rows, lines), lines):
+        misread = None if row.misread is None else timed(row.event, row.misread)
+        yield Record(row.line, timed(row.event, row.when), misread=misread)
 
 
 def _members(metadata: Metadata | None) -> Mapping[str, Any]:
@@ -50,9 +56,3 @@ def _members(metadata: Metadata | None) -> Mapping[str, Any]:
     if isinstance(metadata, msgspec.Raw):
         return msgspec.json.decode(metadata, type=dict[str, Any])
     return metadata if isinstance(metadata, Mapping) else {}
-
-
-def _with_time(metadata: Metadata | None, time: str) -> msgspec.Raw:
-    """Add an `occurred_at` key to `metadata` (raw JSON or None), without re-encoding the existing keys."""
-    others = bytes(metadata).strip()[1:-1].strip() if isinstance(metadata, msgspec.Raw) else b""
-    return msgspec.Raw(b"{" + others + b"," * bool(others) + msgspec.json.encode({OCCURRED_AT: time})[1:])

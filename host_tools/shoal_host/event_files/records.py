@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
-from typing import Final, NamedTuple
+from collections.abc import Callable, Iterable
+from typing import Final
+
+import msgspec
 
 from shoal.types import NewEvent
 from shoal_host.event_files.cells import shown
@@ -13,7 +15,7 @@ WARNINGS: Final = 100
 """The maximum number of warnings that are shown. Further warnings are only counted."""
 
 
-class Record(NamedTuple):
+class Record(msgspec.Struct, frozen=True, gc=False):
     """An event to import, and the number of the line on which it begins.
 
     Older releases of shoal derived each event id from all preceding rows. Two fields are needed to reproduce those ids:
@@ -27,21 +29,28 @@ class Record(NamedTuple):
     is_units: bool = False
     misread: NewEvent | None = None
     has_next: bool = False  # the next event is on the same line, and has already been read
+    equal_before: int = 0  # how many earlier rows have the same time and content, if the event has a row id
 
 
-StreamRecords = Iterable[tuple[str, Iterator[Record]]]
+StreamRecords = Iterable[tuple[str, Iterable[Record]]]
 """The id and the records of each stream that a file has rows for."""
 
 
 class Report:
-    """Collects an import's warnings, and passes each to the callback `show` immediately."""
+    """Collects an import's warnings. They are held back until `show_with` is called."""
 
-    def __init__(self, show: Callable[[str], None] | None) -> None:
+    def __init__(self) -> None:
         self.no_readings: Counter[str] = Counter()  # per column, the number of cells such as "n/a"
         self.warnings: list[str] = []
         self.noun = "cell"  # what `no_readings` counts
-        self._show = show
+        self._show: Callable[[str], None] | None = None
         self._more = 0
+
+    def show_with(self, show: Callable[[str], None]) -> None:
+        """Pass the warnings so far to `show`, and each further one as it arises."""
+        self._show = show
+        for text in self.warnings:
+            show(text)
 
     def warn(self, text: str) -> None:
         """Record a warning about input that was skipped or is doubtful."""

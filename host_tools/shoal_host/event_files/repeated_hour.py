@@ -14,7 +14,9 @@ from collections.abc import Iterable, Iterator
 from datetime import datetime, timedelta
 from itertools import pairwise
 from statistics import median_low
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from shoal.errors import InvalidRequest
 from shoal.types import NewEvent
@@ -25,7 +27,7 @@ MAX_BUFFERED_ROWS: Final = 1_000_000
 """The most rows to buffer from the hour that repeats when daylight saving time ends."""
 
 
-class TimedRow(NamedTuple):
+class TimedRow(msgspec.Struct, frozen=True, gc=False):
     """An event, the line on which its row begins, and its timezone-aware time."""
 
     line: int
@@ -46,10 +48,10 @@ class TimedRow(NamedTuple):
     @property
     def shift(self) -> timedelta:
         """If this local time occurs twice as daylight saving ends, the gap between the occurrences, else zero."""
-        return self.when.replace(fold=1) - EPOCH - self.since_epoch
+        return self.when.utcoffset() - self.when.replace(fold=1).utcoffset()  # type: ignore[operator] # both have a zone
 
 
-class _Before(NamedTuple):
+class _Before(msgspec.Struct, frozen=True, gc=False):
     """The last timestamp before the hour that repeats when daylight saving time ends.
 
     `rows` is the number of consecutive rows with this timestamp. `step` is the interval between this timestamp and the
@@ -80,7 +82,7 @@ def resolved(rows: Iterable[TimedRow], lines: Lines) -> Iterator[TimedRow]:
         if before is None:
             before = _Before(at)
         elif at == before.since_epoch:
-            before = before._replace(rows=before.rows + 1)
+            before = _Before(at, before.rows + 1, before.step)
         else:
             before = _Before(at, step=at - before.since_epoch)
         yield row
@@ -126,7 +128,8 @@ def _disambiguated(
         return None
     # `fold=1` is the second occurrence of the hour. In a rising file it begins at the turn, and otherwise ends there.
     rows = [
-        row._replace(when=row.when.replace(fold=int((at >= turn) == rising))) for at, row in enumerate(held)
+        msgspec.structs.replace(row, when=row.when.replace(fold=int((at >= turn) == rising)))
+        for at, row in enumerate(held)
     ]
     if turns[rising] and not _is_clock_change(rows, turn, held[0].shift, before, after):
         return None
@@ -156,7 +159,7 @@ def _is_hourly(held: list[TimedRow], before: _Before | None, after: timedelta | 
     """
     at = held[0].since_epoch
     shift = held[0].shift
-    neighbours = [each for each in (before and before.since_epoch, after) if each is not None]
+    neighbours = [each for each in (before.since_epoch if before else None, after) if each is not None]
     # The one time must have twice the usual number of rows, and each neighbour must be nearly an hour or more away from
     # both of its occurrences.
     return (

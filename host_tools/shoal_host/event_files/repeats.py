@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
@@ -35,6 +35,8 @@ _ZONES_APART_US: Final = 14 * 3600 * 10**6
 """Another --time-zone is taken to explain a shift of at most this much, if it is a multiple of `_ZONE_STEP_US`."""
 _PART_OF_TIME: Final = re.compile(r"\d\d?:\d\d|\d{1,4}([-./])\w{1,3}\1\d{1,4}\b|^1\d{9}(\d{3})*(\.\d+)?$")
 """Matches a time of day (8:15), a date (01-Mar-2026) or a Unix time (1772352900)."""
+_LEAST_TIME: Final = 10**9
+"""No smaller number matches `_PART_OF_TIME`."""
 
 _Values = frozenset[tuple[str, str]]
 """The (column name, value) pairs of a row, without times and missing readings."""
@@ -149,22 +151,24 @@ def _stored_reading(event: Event, *, are_timed: bool) -> _Reading:
 def _reading(data: bytes, time_us: int | None) -> _Reading:
     values = set()
     times = []
-    for name, text in _cells(data):
-        if _PART_OF_TIME.search(text):
+    for name, cell in _cells(data):
+        if type(cell) in {int, float} and abs(cell) < _LEAST_TIME:
+            values.add((name.casefold(), repr(float(cell))))
+        elif cell is None:
+            continue
+        elif _PART_OF_TIME.search(text := str(cell)):
             times.append(text)
         elif (value := _plain(text)) is not None:
             values.add((name.casefold(), value))
     return _Reading(frozenset(values), time_us, " ".join(sorted(times)) if time_us is None else "")
 
 
-def _cells(data: bytes) -> Iterator[tuple[str, str]]:
+def _cells(data: bytes) -> Iterable[tuple[str, Any]]:
     try:
         decoded: Any = msgspec.json.decode(data)
     except (ValueError, RecursionError):  # binary data has no cells
-        return
-    for name, value in decoded.items() if isinstance(decoded, dict) else [("", decoded)]:
-        if value is not None:
-            yield name, str(value)
+        return ()
+    return decoded.items() if isinstance(decoded, dict) else [("", decoded)]
 
 
 @lru_cache(maxsize=1024)

@@ -7,12 +7,11 @@ For twelve nights, a logger's 03.01.2026 to 03.12.2026 are imported with the day
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import closing, suppress
+from contextlib import suppress
 from typing import NamedTuple
 
 from shoal.errors import InvalidRequest
 from shoal.types import NewEvent
-from shoal_host.event_files.event_ids import RowIds, with_chained_ids
 from shoal_host.event_files.layout import TableOptions
 from shoal_host.event_files.records import Record, StreamRecords
 
@@ -36,18 +35,14 @@ def as_before(options: TableOptions) -> TableOptions | None:
     return None if before == options else before
 
 
-def reread_rows(before: StreamRecords, now: StreamRecords, *, are_timed: bool) -> Iterator[Reread]:
+def reread_rows(before: StreamRecords, now: StreamRecords) -> Iterator[Reread]:
     """Yield the first and the last row of each stream that differ between two readings of one file."""
     # In its former meaning, a time may be one that the clocks skipped. No earlier import has passed such a row.
     with suppress(InvalidRequest):
         for (stream_id, former), (_, present) in zip(before, now, strict=False):
-            pairs = zip(
-                with_chained_ids(former, stream_id), with_chained_ids(present, stream_id), strict=False
-            )
+            pairs = zip(former, present, strict=False)
             for old, new in _ends(pair for pair in pairs if _content(pair[0]) != _content(pair[1])):
-                with closing(RowIds(stream_id)) as ids:
-                    events = [ids.with_id(each.event) if are_timed else each.event for each in (old, new)]
-                yield Reread(stream_id, new.line, *events)
+                yield Reread(stream_id, new.line, old.event, new.event)
 
 
 def _content(record: Record) -> tuple[object, object]:

@@ -6,14 +6,14 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable
 from datetime import datetime
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final
 
 import msgspec
 
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.names import check_writable_stream_id
 from shoal.types import JSON, Limits, NewEvent
-from shoal_host.event_files.cells import NotNumberError, number_reader, shown
+from shoal_host.event_files.cells import NotNumberError, NumberReader, shown
 from shoal_host.event_files.dates import HALF_DAY, check_day_is_whole, is_bare_date
 from shoal_host.event_files.layout import Layout, TableOptions, find_columns, fitted
 from shoal_host.event_files.own_times import check_metadata, storable
@@ -30,10 +30,9 @@ _INDEX: Final = "index"
 """The field of a first column without a name. That is what pandas, which writes such columns, calls it."""
 _LIMITS: Final = Limits()
 _encode = msgspec.json.encode
-_Value = TypeVar("_Value")
 
 
-class Row(NamedTuple):
+class Row(msgspec.Struct, frozen=True, gc=False):
     """The cells of a row, the line in which it begins, and an error message if the row is not UTF-8."""
 
     line: int
@@ -66,7 +65,7 @@ class Columns:
             raise InvalidRequest(header.undecodable)
         self._line = header.line
         self.names = header.cells
-        self._common = common
+        self._common = msgspec.structs.replace(common, data_content_type=JSON)
         self._no_readings = no_readings
         self._type = None if form.type_column is None else self._find_columns(form.type_column)[0]
         self._stream = None if form.stream_column is None else self._find_columns(form.stream_column)[0]
@@ -82,7 +81,7 @@ class Columns:
         self._headings = [fitted(row, self.names) for row in (self.names, *layout.unit_rows)]
         self.has_commas_between = layout.separator == ","
         self._read_time = time_reader(time_format, form.time_zone, self.heading(self.times), form.found_order)
-        self._read_number = number_reader(
+        self._number_reader = NumberReader(
             form.decimal, form.found_decimal, warn, with_commas_between=self.has_commas_between
         )
         self.numbers = {
@@ -103,7 +102,9 @@ class Columns:
             self._fields[0] = _INDEX
             while self._fields[0] in self._fields[1:]:
                 self._fields[0] += "_"
-        self._keys = [_encode(name) + b":" for name in self._fields]
+        self._nameless = [at for at in self.data if not self.names[at]]
+        self._data_numbers = [at for at in self.data if at in self.numbers]
+        self._keys = [(at, self._fields[at]) for at in self.data]
         repeated_name = next(
             (name for name, count in Counter(self.names).items() if name and count > 1), None
         )
@@ -134,21 +135,20 @@ class Columns:
             raise InvalidRequest(
                 f"line {line} has the column names again: remove it, or send what follows as a file of its own"
             )
-        when = self._read(line, self.times, cells, self._time) if self.times else EPOCH
-        members = [self._member(line, at, cells) for at in self.data if at < len(cells)]
-        event = msgspec.structs.replace(
-            self._common,
-            event_type=self._common.event_type if self._type is None else cells[self._type],
-            data=b"{" + b",".join(filter(None, members)) + b"}",
-            data_content_type=JSON,
-        )
-        return event, when
+        when = self._time(line, cells) if self.times else EPOCH
+        event_type = self._common.event_type if self._type is None else cells[self._type]
+        data = _encode(self._members(line, cells))
+        return msgspec.structs.replace(self._common, event_type=event_type, data=data), when
 
     def stream_id(self, row: Row) -> str:
         """Return the id of a row's stream, or "" if there is no stream column. Raises InvalidRequest."""
         if self._stream is None:
             return ""
-        return self._read(row.line, [self._stream], fitted(row.cells, self.names), self._stream_id)
+        cell = fitted(row.cells, self.names)[self._stream]
+        try:
+            return self._stream_id(cell)
+        except ValueError as error:
+            raise self._bad_cell(row.line, [self._stream], cell, error) from error
 
     def _stream_id(self, cell: str) -> str:
         if not cell:
@@ -181,25 +181,38 @@ class Columns:
         """Return the names of the columns with the given indexes, formatted for a message."""
         return " and ".join(shown(self.names[at]) for at in columns)
 
-    def _time(self, text: str) -> datetime:
-        return storable(self._read_time(text))
-
-    def _member(self, line: int, at: int, cells: list[str]) -> bytes:
-        """Encode the cell in column `at` as the JSON object member `"name":value`.
-
-        Return b"" if the cell is empty and its column has no name.
-        """
-        cell = cells[at]
-        if not (self.names[at] or cell):
-            return b""
-        if at and not self.names[at]:
-            raise InvalidRequest(
-                f"line {line} has {shown(cell)} in column {at + 1}, which has no name in line {self._line}"
-            )
-        if at not in self.numbers:
-            return self._keys[at] + _encode(cell)
+    def _time(self, line: int, cells: list[str]) -> datetime:
+        text = " ".join([cells[at] for at in self.times])
         try:
-            number = self._read_number(cell)
+            return storable(self._read_time(text))
+        except ValueError as error:
+            raise self._bad_cell(line, self.times, text, error) from error
+
+    def _members(self, line: int, cells: list[str]) -> dict[str, Any]:
+        """Return the members of a row's data. An empty cell in a column without a name gives none."""
+        keys = self._keys
+        columns = self._data_numbers
+        if self._nameless or len(cells) < len(self.names):
+            keys = [(at, key) for at, key in keys if at < len(cells) and (self.names[at] or cells[at])]
+            columns = [at for at, _ in keys if at in self.numbers]
+            for at, _ in keys:
+                if at and not self.names[at]:
+                    raise InvalidRequest(
+                        f"line {line} has {shown(cells[at])} in column {at + 1}, which has no name in line {self._line}"
+                    )
+        values: list[Any] = [*cells]
+        if numbers := columns and self._number_reader.plain([cells[at] for at in columns]):
+            for at, number in zip(columns, numbers):  # noqa: B905 - equal lengths; `strict` is slow
+                values[at] = msgspec.Raw(number)
+        else:
+            for at in columns:
+                values[at] = self._number(line, at, cells[at])
+        return {key: values[at] for at, key in keys}
+
+    def _number(self, line: int, at: int, cell: str) -> msgspec.Raw | str | None:
+        """Return the value of a cell in a column of numbers."""
+        try:
+            number = self._number_reader.read(cell)
         except ValueError as error:
             # Where sensors share a column, some report numbers and others report states such as "on".
             if self._stream is None or not isinstance(error, NotNumberError):
@@ -210,17 +223,10 @@ class Columns:
                     f"line {line}, column {self.named([at])}: {shown(cell)} is not a number, so it is stored as text, "
                     "and so are other such cells of this column"
                 )
-            return self._keys[at] + _encode(cell)
+            return cell
         if number is None and cell:
             self._no_readings[self._fields[at]] += 1
-        return self._keys[at] + (number or "null").encode()
-
-    def _read(self, line: int, columns: list[int], cells: list[str], read: Callable[[str], _Value]) -> _Value:
-        text = " ".join([cells[at] for at in columns])
-        try:
-            return read(text)
-        except ValueError as error:
-            raise self._bad_cell(line, columns, text, error) from error
+        return None if number is None else msgspec.Raw(number)
 
     def _bad_cell(self, line: int, columns: list[int], text: str, error: ValueError) -> BadCell:
         return BadCell(

@@ -27,14 +27,14 @@ from __future__ import annotations
 
 import csv
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
 from itertools import islice
 from typing import Final, NamedTuple
 
 from shoal.errors import InvalidRequest
 from shoal.system.text_files import not_utf8
 from shoal.types import NewEvent
-from shoal_host.event_files.by_stream import by_stream
 from shoal_host.event_files.cells import shown
 from shoal_host.event_files.csv_export import LOST_COLUMN, OWN_COLUMNS, unescape_formulas
 from shoal_host.event_files.layout import Layout, TableOptions, cleaned, find_layout, fitted
@@ -42,6 +42,7 @@ from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.own_times import timed_records
 from shoal_host.event_files.records import Record
 from shoal_host.event_files.repeated_hour import TimedRow
+from shoal_host.event_files.spool import Spool
 from shoal_host.event_files.table_columns import BadCell, Columns, Row
 from shoal_host.event_files.totals import is_totals, may_be_totals
 
@@ -50,6 +51,9 @@ CELL_CHARS: Final = 16 * 1024 * 1024
 
 _TOTALS_ROWS: Final = 10
 """The most rows that are held back because they look like totals. If another row follows, they count as data."""
+
+WatchRows = Callable[[Columns, Row], None]
+"""Gets each row that becomes an event, unless its first cell may have been cut by a power cut."""
 
 
 class Table(NamedTuple):
@@ -61,7 +65,11 @@ class Table(NamedTuple):
 
 
 def read_table_events(
-    lines: Lines, form: TableOptions, common: NewEvent, no_readings: Counter[str]
+    lines: Lines,
+    form: TableOptions,
+    common: NewEvent,
+    no_readings: Counter[str],
+    watch: WatchRows | None = None,
 ) -> Iterator[Record]:
     """Yield an event for each row, with the type, tags and metadata of `common`. Raises InvalidRequest.
 
@@ -69,7 +77,7 @@ def read_table_events(
     """
     if table := open_table(lines, form, common, no_readings):
         yield from table.unit_records
-        yield from _records(_events(table.rows, lines, table.columns), lines, form)
+        yield from _records(_events(table.rows, lines, table.columns, watch), lines, form, common)
 
 
 def read_table_streams(
@@ -77,14 +85,18 @@ def read_table_streams(
     form: TableOptions,
     common: NewEvent,
     no_readings: Counter[str],
+    watch: WatchRows | None = None,
 ) -> Iterator[tuple[str, Iterator[Record]]]:
     """Read a whole table that has a stream column, and then yield each stream's id and events.
 
     Raises InvalidRequest, OSError.
     """
     table = open_table(lines, form, common, no_readings)
-    for stream_id, rows in by_stream(_events(table.rows, lines, table.columns)) if table else ():
-        yield stream_id, _records(rows, lines, form)
+    with closing(Spool[TimedRow]()) as by_stream:
+        for row in _events(table.rows, lines, table.columns, watch) if table else ():
+            by_stream.add(row.stream, row, len(row.event.data))
+        for stream_id, rows in by_stream:
+            yield stream_id, _records(rows, lines, form, common)
 
 
 def open_table(lines: Lines, form: TableOptions, common: NewEvent, no_readings: Counter[str]) -> Table | None:
@@ -147,14 +159,16 @@ def _without_totals(rows: Iterator[Row], lines: Lines, layout: Layout, times: li
         )
 
 
-def _records(events: Iterator[TimedRow], lines: Lines, form: TableOptions) -> Iterator[Record]:
-    return (
-        timed_records(events, lines) if form.time_columns else (Record(row.line, row.event) for row in events)
-    )
+def _records(
+    events: Iterable[TimedRow], lines: Lines, form: TableOptions, common: NewEvent
+) -> Iterator[Record]:
+    if form.time_columns:
+        return timed_records(events, lines, common.metadata)
+    return (Record(row.line, row.event) for row in events)
 
 
 def _unescape_row(row: Row) -> Row:
-    return row._replace(cells=[*map(unescape_formulas, row.cells)])
+    return Row(row.line, [*map(unescape_formulas, row.cells)], row.undecodable)
 
 
 def _rows(lines: Lines, separator: str) -> Iterator[Row]:
@@ -184,7 +198,7 @@ def _rows(lines: Lines, separator: str) -> Iterator[Row]:
         if row is None:
             return
         if any(cells := cleaned(row)):
-            yield Row(line, cells, next(iter(undecodable), None))
+            yield Row(line, cells, undecodable[0] if undecodable else None)
 
 
 def _decoded(lines: Lines, undecodable: list[str]) -> Iterator[str]:
@@ -235,7 +249,9 @@ def _complete(
         )
 
 
-def _events(rows: Iterator[Row], lines: Lines, columns: Columns) -> Iterator[TimedRow]:
+def _events(
+    rows: Iterator[Row], lines: Lines, columns: Columns, watch: WatchRows | None
+) -> Iterator[TimedRow]:
     """Yield an event for each row, skipping rows that fail to parse because they were truncated."""
     began = False
     for row in rows:
@@ -251,5 +267,7 @@ def _events(rows: Iterator[Row], lines: Lines, columns: Columns) -> Iterator[Tim
             lines.warn(f"left out a row that seems to be half written: {error.detail}")
             continue
         began = True
+        if watch is not None and not lines.follows_zeros:
+            watch(columns, row)
         lines.warn_of_missing_part()
         yield TimedRow(row.line, event, when, columns.misread_time(row, when), stream_id)

@@ -18,12 +18,11 @@ import shlex
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
-from decimal import Decimal
 from functools import cache
 from typing import Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
-from shoal.model.time.timestamps import END_OF_DAY, read_iso_time
+from shoal.model.time.timestamps import read_iso_time, within_day
 from shoal.model.time.zones import OFFSET, UNIVERSAL, ZONE, ZONE_HOURS, offset_of
 from shoal_host.event_files.cells import MINUS, deciding_cell
 from shoal_host.event_files.conventions import Convention, Decision
@@ -44,9 +43,10 @@ EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 UNIX_UNITS: Final = {"seconds": 1, "milliseconds": 10**3, "microseconds": 10**6, "nanoseconds": 10**9}
 """Maps each unit of Unix time to the number of such units in a second."""
 
+_NO_OFFSET: Final = timedelta()
 _UNIX_SECONDS: Final = range(10**8, 10**10)
 """The accepted Unix times in seconds (1973 to 2286). A time given in the wrong unit falls outside this range."""
-_UNIX_TIME: Final = re.compile(r"[0-9]{1,20}([.,][0-9]{1,9})?")
+_UNIX_TIME: Final = re.compile(r"([0-9]{1,20})(?:[.,]([0-9]{1,9}))?")
 _ISO_TIME: Final = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d.*(?<!z)", re.ASCII)
 """Matches the cells that are read as ISO 8601 even if they do not fit the given format."""
 _COMPACT_TIME: Final = re.compile(r"\d{8}[Tt]")
@@ -147,8 +147,8 @@ def time_reader(
 
     def read(text: str) -> datetime:
         nonlocal is_first, takes_whole_days
-        if form in UNIX_UNITS and _UNIX_TIME.fullmatch(text):
-            return _unix_time(text, form)
+        if form in UNIX_UNITS and (number := _UNIX_TIME.fullmatch(text)):
+            return _unix_time(number, form)
         text = text.replace(MINUS, "-")
         has_format = form is not None and form not in UNIX_UNITS
         found = _time_and_zone(text, form) if has_format else _time_and_zone(_ordered(text, convention), None)
@@ -230,27 +230,28 @@ def misread_time(text: str, typed_format: str, zone: tzinfo | None) -> datetime 
     """
     if zone is None and "%z" not in typed_format:
         return None
-    if checked_format(typed_format) != typed_format or _ADJACENT.search(typed_format):
+    if checked_format(typed_format) != typed_format or _runs_in(typed_format):
         with suppress(ValueError, re.error):
             when = datetime.strptime(text, typed_format)  # noqa: DTZ007 - the zone is added next
             return when if when.tzinfo else when.replace(tzinfo=zone)
     return None
 
 
-def _unix_time(text: str, unit: str) -> datetime:
-    number = Decimal(text.replace(",", "."))
-    fitting = fitting_unit(text)
-    if fitting != unit:
+def _unix_time(number: re.Match[str], unit: str) -> datetime:
+    whole, fraction = number.groups("")
+    parts = UNIX_UNITS[unit]
+    if int(whole) // parts not in _UNIX_SECONDS:
+        fitting = fitting_unit(number.string)
         remedy = f"pass --time-format {fitting}" if fitting else "it may count from the logger's start"
         raise ValueError(f"is not a time between 1973 and 2286 in {unit} since 1970: {remedy}")
-    return EPOCH + timedelta(microseconds=int(number * 10**6 / UNIX_UNITS[unit]))
+    return EPOCH + timedelta(0, 0, int(whole + fraction) * 10**6 // (parts * 10 ** len(fraction)))
 
 
 def fitting_unit(text: str) -> str | None:
     """Return the unit in which `text` is a likely Unix time, or None."""
-    if not _UNIX_TIME.fullmatch(text):
+    if not (number := _UNIX_TIME.fullmatch(text)):
         return None
-    whole = int(re.split(r"[.,]", text)[0])
+    whole = int(number[1])
     return next((unit for unit, parts in UNIX_UNITS.items() if whole // parts in _UNIX_SECONDS), None)
 
 
@@ -310,8 +311,8 @@ def _parsed(text: str, form: str | None) -> datetime | None:
     if ".%f" in form or ",%f" in form:
         text = re.sub(r"(?<=:\d\d[.,]\d{6})\d+", "", text)
     # strptime refuses 24:00, so it is read as 00:00, and `days` is then 1.
-    within_day, days = END_OF_DAY.subn("00", text, count=1)
-    if (padded := _with_all_digits(within_day, form)) is not None:
+    of_day, days = within_day(text)
+    if (padded := _with_all_digits(of_day, form)) is not None:
         with suppress(ValueError, OverflowError):
             return datetime.strptime(padded, form) + timedelta(days)  # noqa: DTZ007 - the caller adds the zone
     # Without hyphens, or with the day before the month, only the format knows the order of the digits.
@@ -323,7 +324,7 @@ def _with_all_digits(text: str, form: str) -> str | None:
 
     Return None if `text` does not match `form`. Raises ValueError if missing digits make the time ambiguous.
     """
-    runs = _ADJACENT.findall(form)
+    runs = _runs_in(form)
     if not runs:
         return text
     found = _digit_runs(form).fullmatch(text)
@@ -340,6 +341,11 @@ def _with_all_digits(text: str, form: str) -> str | None:
             )
         text = text[: found.start(group)] + "0" * missing + text[found.start(group) :]
     return text
+
+
+@cache
+def _runs_in(form: str) -> list[str]:
+    return _ADJACENT.findall(form)
 
 
 @cache
@@ -428,4 +434,4 @@ def _offsets(when: datetime, zone: tzinfo) -> tuple[timedelta, timedelta]:
 
     They are equal, except in an hour that a clock change repeats or skips.
     """
-    return zone.utcoffset(when) or timedelta(), zone.utcoffset(when.replace(fold=1)) or timedelta()
+    return zone.utcoffset(when) or _NO_OFFSET, zone.utcoffset(when.replace(fold=1)) or _NO_OFFSET

@@ -27,6 +27,8 @@ from shoal_host.event_files.times import (
 
 FIRST_ROWS: Final = 100
 """A column of dates is recognised by this many rows at the start of the table."""
+_COUNTED_CHARS: Final = 64 * 1024
+"""Rows are collected up to this size, so that the equal cells of a column are looked at only once."""
 _CODE: Final = re.compile(r"-?[\d.,]+|\d+([-_ ])\d\d?\1\d\d?")
 """Matches the dates that could also be ids or versions: 1772352900, 20260110, 1.2.26 and 41-10-1."""
 _WHOLE_DATE: Final = re.compile(r"[12]\d{3}-\d\d-\d\d|\d\d?\.\d\d?\.[12]\d{3}\.?")
@@ -38,6 +40,7 @@ _TIME_NAME: Final = re.compile(
 """Matches names such as Datum, measured_at and dateTime, and the lack of a name, but not uptime or lifetime_wh."""
 _ADDRESS: Final = re.compile(r"\d{1,3}(\.\d{3}){3}")
 """Matches an IP address such as 192.168.178.100, which could also be a number with points between its thousands."""
+_FRACTION: Final = re.compile(r"-?(?:0|[1-9][0-9]{0,8})\.[0-9]{1,9}")
 _UTC: Final = " --time-zone UTC"
 _OTHER_ZONE: Final = " (replace UTC if the times are in another zone, such as Europe/Berlin)"
 
@@ -60,13 +63,40 @@ def unread_dates(columns: Columns, rows: Iterator[Row]) -> list[str]:
     ]
 
 
-def unread_numbers(columns: Columns, rows: Iterable[Row], options: TableOptions) -> list[str]:
-    """Return a warning if columns that no option names have numbers that a series cannot read from text."""
-    numbers = {at: _Numbers() for at in columns.data if at not in columns.numbers}
-    for row in rows if numbers else ():
-        for at, cell in enumerate(row.cells):
-            if cell and at in numbers:
-                numbers[at].add(cell)
+class UnreadNumbers:
+    """Looks at the columns that no option names, while the rows of a table are converted."""
+
+    def __init__(self) -> None:
+        self._columns: Columns | None = None
+        self._numbers: dict[int, _Numbers] = {}
+        self._rows: list[list[str]] = []
+        self._chars = 0
+
+    def watch(self, columns: Columns, row: Row) -> None:
+        """Take the next row."""
+        if self._columns is None:
+            self._columns = columns
+            self._numbers = {at: _Numbers() for at in columns.data if at not in columns.numbers}
+        if self._numbers:
+            self._rows.append(row.cells)
+            self._chars += len(",".join(row.cells))
+            if self._chars >= _COUNTED_CHARS:
+                self._count()
+
+    def warnings(self, options: TableOptions) -> list[str]:
+        """Return a warning if such columns have numbers that a series cannot read from text."""
+        self._count()
+        return [] if self._columns is None else _of_numbers(self._columns, self._numbers, options)
+
+    def _count(self) -> None:
+        for at, numbers in self._numbers.items():
+            for cell, count in Counter([row[at] for row in self._rows if at < len(row) and row[at]]).items():
+                numbers.add(cell, count)
+        self._rows.clear()
+        self._chars = 0
+
+
+def _of_numbers(columns: Columns, numbers: dict[int, _Numbers], options: TableOptions) -> list[str]:
     # A few numbers among many words are a part of the text, unless the streams of a table share that column.
     numeric = {
         at: each
@@ -110,14 +140,15 @@ class _Numbers:
         self.signs: set[str] = set()
         """The decimal signs that cells have decided on."""
 
-    def add(self, cell: str) -> None:
-        """Take the column's next cell, which is not empty."""
-        if cell.isdigit():
-            self.numbers += 1
+    def add(self, cell: str, count: int) -> None:
+        """Take a cell that is not empty, and that occurs `count` times."""
+        # Once the column has a decimal point, another plain fraction says nothing new.
+        if cell.isdigit() or ("point" in self.signs and _FRACTION.fullmatch(cell)):
+            self.numbers += count
         elif not cell[-1].isdigit() or not (found := numbers_in(cell)) or _ADDRESS.fullmatch(cell):
-            self.words += not NO_READING.fullmatch(cell)
+            self.words += 0 if NO_READING.fullmatch(cell) else count
         else:
-            self.numbers += 1
+            self.numbers += count
             if len(found) == 1:
                 self.signs.update(found)
             elif has_sign(cell):

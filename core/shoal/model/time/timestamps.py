@@ -33,7 +33,7 @@ _LEAST_MILLISECONDS: Final = 10**10
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
 _NUMBER: Final = re.compile(r"0|-?[1-9][0-9]{0,18}", re.ASCII)
-END_OF_DAY: Final = re.compile(r"(?<=[ T])24(?=:00(:00)?(?![:.\d]))")
+_END_OF_DAY: Final = re.compile(r"(?<=[ T])24(?=:00(:00)?(?![:.\d]))")
 """Matches the hour of 24:00, which is midnight at the end of a day."""
 _ISO_START: Final = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d|\d{8}T\d{4}", re.ASCII)
 _TIME_AND_ZONE: Final = re.compile(
@@ -77,7 +77,7 @@ def parse_timestamp(value: Any, pointer: str) -> int:
     if isinstance(value, str):
         found = _of_text(value)
     elif isinstance(value, datetime):
-        found = None if value.tzinfo is None else _of_datetime(value)
+        found = None if value.tzinfo is None else microseconds_of(value)
     else:
         found = value if type(value) in (int, Microseconds) else None
     if found is None or not EARLIEST_US <= found <= LATEST_US:
@@ -105,7 +105,7 @@ def _of_text(text: str) -> int | None:
     if _NUMBER.fullmatch(text):
         return int(text)
     when = read_time_text(text)
-    return None if when is None or when.tzinfo is None else _of_datetime(when)
+    return None if when is None or when.tzinfo is None else microseconds_of(when)
 
 
 def read_time_text(text: str) -> datetime | None:
@@ -124,19 +124,27 @@ def read_time_text(text: str) -> datetime | None:
     return None if when is None or offset is None else when.replace(tzinfo=timezone(offset))
 
 
+def within_day(text: str) -> tuple[str, int]:
+    """Return `text` with 00:00 in place of 24:00, and the number of days that must then be added."""
+    return _END_OF_DAY.subn("00", text, count=1) if "24:00" in text else (text, 0)
+
+
 def read_iso_time(text: str) -> datetime | None:
     """Like `read_time_text`, but only for ISO 8601, so that a caller who knows the local zone can judge zone names."""
-    text, days = END_OF_DAY.subn("00", text.upper(), count=1)
+    text = text.upper()
     # Python skips whatever stands between six decimals and an offset, even PM.
-    if "M" in text:
+    if "M" in text or not _ISO_START.match(text):
         return None
+    text, days = within_day(text)
     try:
-        return datetime.fromisoformat(text) + timedelta(days) if _ISO_START.match(text) else None
+        when = datetime.fromisoformat(text)
+        return when + timedelta(days) if days else when
     except (ValueError, OverflowError):
         return None
 
 
-def _of_datetime(value: datetime) -> int:
+def microseconds_of(value: datetime) -> int:
+    """Return the microseconds since 1970 of a datetime that has a zone."""
     time_us = (value - _EPOCH) // _MICROSECOND
     # Only a time within a year of the start of 1970 can be mistaken for another unit, so no other needs the marker.
     return Microseconds(time_us) if abs(time_us) < YEAR_US else time_us

@@ -13,7 +13,7 @@ All checks look only at samples, and store nothing.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
@@ -33,8 +33,7 @@ from shoal.model.machine.retention_policies import governs
 from shoal.model.series.series import number_in
 from shoal.model.time.timestamps import EARLIEST_US, parse_timestamp
 from shoal.store.api import Store
-from shoal.types import MAX_VERSION, NewEvent, RetentionPolicy, StreamInfo, timestamp
-from shoal_host.event_files.event_ids import RowIds
+from shoal.types import MAX_VERSION, Event, NewEvent, RetentionPolicy, StreamInfo, timestamp
 from shoal_host.event_files.records import Record
 from shoal_host.terminal.exits import visible
 
@@ -74,27 +73,43 @@ class _Sample:
         return self._kept + self._last
 
 
-class ImportCheck:
-    """Checks the rows to import into one stream. Pass them through `watching` before asking for warnings.
+class SizeLimits:
+    """The store's policies that limit a count or a size. They are fetched once, and only if a stream asks."""
 
-    `stored_us` holds the times of a sample of the stream's events. `has_row_ids` says that the import will take its
-    event ids from `RowIds`.
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._policies: list[RetentionPolicy] | None = None
+
+    async def of(self, stream_id: str) -> list[RetentionPolicy]:
+        """Return the limits that govern a stream."""
+        if self._policies is None:
+            self._policies = []
+            with suppress(Forbidden, NotFound):  # the token shows no policies, or the store is missing
+                self._policies = [*filter(_limits_size, await self._store.retention.list())]
+        return [each for each in self._policies if governs(each, stream_id)]
+
+
+class ImportCheck:
+    """Checks the rows to import into one stream. Pass them to `watch`, with their ids, before asking for warnings.
+
+    `stored` is a sample of the stream's events.
     """
 
-    def __init__(self, store: Store, stream_id: str, stored_us: Sequence[int], *, has_row_ids: bool) -> None:
+    def __init__(self, store: Store, stream_id: str, stored: Sequence[Event]) -> None:
         self._store = store
         self._stream_id = stream_id
-        self._has_row_ids = has_row_ids
+        self._stored = stored
+        stored_us = [event.clock_us for event in stored if not event.lost]
         self._oldest_us = min(stored_us, default=EARLIEST_US)
         self._newest_us = max(stored_us, default=EARLIEST_US)
-        # A row with a time goes to `_early` if it is older than all of `stored_us`, and otherwise to `_others`. It also
+        # A row with a time goes to `_early` if it is older than all of `stored`, and otherwise to `_others`. It also
         # goes to `_late` if it would be stored after a reading that is newer by more than `JITTER_US`.
         self._early = _Sample()
         self._others = _Sample()
         self._late = _Sample()
 
-    def watching(self, rows: Iterable[Record]) -> Iterator[Record]:
-        """Yield `rows`, and take samples of them."""
+    def watch(self, rows: Iterable[Record]) -> None:
+        """Take samples of the rows."""
         for row in rows:
             if row.event.occurred_at is not None:
                 time_us = parse_timestamp(row.event.occurred_at, "occurred_at")
@@ -103,7 +118,6 @@ class ImportCheck:
                 if time_us < self._newest_us - JITTER_US:
                     self._late.add(row)
                 self._newest_us = max(self._newest_us, time_us)
-            yield row
 
     async def of_roll_ups(self) -> list[str]:
         """Warn if the import would store a row of a time that is rolled up."""
@@ -125,12 +139,9 @@ class ImportCheck:
                 ]
         return []
 
-    async def of_limits(self) -> list[str]:
+    async def of_limits(self, size_limits: SizeLimits) -> list[str]:
         """Warn if the import would store a row behind newer ones, which a limit then removes first."""
-        policies = []
-        with suppress(Forbidden, NotFound):  # the token shows no policies, or the store is missing
-            policies = await self._store.retention.list() if self._late.rows() else []
-        limits = [each for each in policies if _limits_size(each) and governs(each, self._stream_id)]
+        limits = await size_limits.of(self._stream_id) if self._late.rows() else []
         for row in self._late.rows() if limits else ():
             if await self._is_unknown(row.event):
                 return [
@@ -167,10 +178,10 @@ class ImportCheck:
 
         An append with an impossible version stores nothing, and succeeds only if the stream has the event already.
         """
-        with closing(RowIds(self._stream_id)) as ids:
-            sent = ids.with_id(event) if self._has_row_ids else event
+        if any(each.event_id == event.event_id for each in self._stored):
+            return False
         try:
-            await self._store.streams.append(self._stream_id, MAX_VERSION, [sent])
+            await self._store.streams.append(self._stream_id, MAX_VERSION, [event])
         except WrongExpectedVersion:
             return True
         except (EventDeleted, EventIdReused):  # the import reports those

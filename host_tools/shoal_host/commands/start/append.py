@@ -3,18 +3,17 @@
 A single event is appended directly. Many events take these steps:
 
 1. The options are checked, and become a `Source`.
-2. `checked_file` reads a file in advance, to fail, warn or ask before anything is stored.
-3. `Source.read` parses the input into *records*, which are events with their line numbers.
-4. `_in_batches` groups them. To deduplicate, it derives their ids from their content, so that the node recognises
-   events that are sent again.
-5. `BatchAppender` sends the batches, and `_show` prints its counts (`Tally`) and the parser's remarks (`Report`).
+2. `Source.read` parses the input into *records*, which are events with their line numbers. To deduplicate, it derives
+   their ids from their content, so that the node recognises events that are sent again.
+3. `checked_input` reads all records of a file in advance, to fail, warn or ask before anything is stored.
+4. `BatchAppender` sends the records, and `_show` prints its counts (`Tally`) and the parser's remarks (`Report`).
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterator
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
@@ -28,14 +27,11 @@ from shoal_host.arguments.json_text import read_json
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.positions import parse_expected_version
 from shoal_host.arguments.times import When
-from shoal_host.commands.start.append_file import checked_file
-from shoal_host.commands.start.append_lines import Appender, BatchAppender, Tally, batches
-from shoal_host.commands.start.append_source import TABLES, Source
+from shoal_host.commands.start.appender import Appender, Tally
 from shoal_host.commands.start.table_options import table_options
-from shoal_host.event_files.event_ids import with_chained_ids
 from shoal_host.event_files.json_events import event_of
-from shoal_host.event_files.layout import TableOptions
-from shoal_host.event_files.records import Record, Report, StreamRecords
+from shoal_host.event_files.layout import TABLES, TableOptions
+from shoal_host.event_files.records import Report
 from shoal_host.terminal.exits import visible
 from shoal_host.terminal.output import note, print_json
 from shoal_host.terminal.progress import ProgressBar
@@ -184,26 +180,39 @@ def append(
     common = NewEvent(
         event_type, None, _metadata(metadata), list(tags) or None, event_id, occurred_at=occurred_at
     )
-    report = Report(None if as_json else _warn)
+    report = Report()
     # This is a single event, unless --file is given, DATA is "-", or TYPE is "-" with no DATA after it.
     if file is None and data != "-" and (event_type != "-" or data is not None):
         _refuse_options_for_files(are_given=bool(file_format or table or growing) or deduplicate is not None)
         event = event_of(common)(os.fsencode(_require_data(data)), "DATA")
         append_one = partial(_append_one, stream_id, expected_version, event, Appender(reuses_ids=reuses_ids))
+        if not as_json:
+            report.show_with(_warn)
         _show(with_store(target, append_one), report, as_json=as_json)
         return
+    # A single event should not wait for the readers of files.
+    from shoal_host.commands.start.append_file import checked_input
+    from shoal_host.commands.start.append_lines import BatchAppender
+    from shoal_host.commands.start.append_probes import Survey
+    from shoal_host.commands.start.append_source import Source
+
     _check_many(occurred_at, file, data)
     form = file_format or _guess_format(file, table)
     table = _checked_table(form, table, common)
     # Throughout this module, `once` means that events which are sent again are stored only once.
     once = file is not None if deduplicate is None else deduplicate
-    source = Source(stream_id, file, form, table, common, growing)
-    source, warnings = checked_file(target, source, once=once, yes=yes)
     hints = file is None and file_format is None and event_type != "-" and not as_json
-    batch_appender = BatchAppender(target, expected_version, table, is_idempotent=once, reuses_ids=reuses_ids)
-    with warning_of(warnings, as_json=as_json), ProgressBar("appending") as work:
-        streams, has_more = source._replace(work=work).read(report, hints=hints)
-        batch_appender.run(_in_batches(streams, batch, has_more, once=once), work)
+    source = Source(stream_id, file, form, table, common, growing, once, hints)
+    with (
+        closing(Survey(has_row_ids=source.has_row_ids)) as survey,
+        checked_input(target, source, report, survey, yes=yes) as checked,
+        warning_of(checked.warnings, as_json=as_json),
+        ProgressBar("appending") as work,
+    ):
+        if not as_json:
+            report.show_with(_warn)
+        batch_appender = BatchAppender(target, expected_version, source, survey, reuses_ids=reuses_ids)
+        batch_appender.run(checked.streams, batch, checked.has_more, work)
     _show(batch_appender.tally, report, as_json=as_json, of_many_streams=source.has_many_streams)
 
 
@@ -214,16 +223,6 @@ async def _append_one(
     result = await appender.append(store, stream_id, expected_version, [event])
     await tally.add(store.streams, result, [event])
     return tally
-
-
-def _in_batches(
-    streams: StreamRecords, size: int, has_more: Callable[[], bool], *, once: bool
-) -> Iterator[tuple[str, Iterator[list[Record]]]]:
-    for stream_id, records in streams:
-        yield (
-            stream_id,
-            batches(with_chained_ids(records, stream_id) if once else records, size, has_more=has_more),
-        )
 
 
 def _warn_of_earlier_imports(tally: Tally, report: Report) -> None:

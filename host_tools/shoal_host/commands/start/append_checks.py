@@ -3,28 +3,18 @@
 For example, a file is imported a second time with another --time-zone. Its rows then get other event ids, so the node
 would store them again. `repeat_warnings` looks for such *repeats* in each stream:
 
-1. `_sample` reads some pages of the stored events.
-2. `_compare` passes the file's rows to `Repeats`, which finds those that resemble a stored event.
+1. `_first_pages` and `_sample` read some pages of the stored events.
+2. `_repeats` passes the file's rows to `Repeats`, which finds those that resemble a stored event.
 3. `_first_new` asks the node whether it would really store such a row.
 
-On their way, the rows also pass an `ImportCheck`, which warns of conflicts with retention limits and roll-ups.
+The rows also pass an `ImportCheck`, which warns of conflicts with retention limits and roll-ups.
 """
-
-# An import derives its event ids from the file, and the node skips a row whose id it has. There are two kinds of id:
-# - A *chained id* (`with_chained_ids`) is a hash of the row and of all rows before it, so it matches only if the file
-#   begins as it did in the earlier import.
-# - A *row id* (`RowIds`) is a hash of the row's own time and content, so it also matches in files that only overlap.
-# Tables with a time column get row ids, and other files get chained ids. Older releases gave chained ids to those
-# tables too, so the import recognises their rows by either kind.
 
 from __future__ import annotations
 
-import asyncio
 import sys
-from collections import deque
-from collections.abc import Callable, Iterable
-from contextlib import AsyncExitStack, closing
-from functools import partial
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import aclosing, closing
 from itertools import chain, islice
 from typing import Final
 
@@ -41,15 +31,17 @@ from shoal.errors import (
 )
 from shoal.model.time.timestamps import parse_timestamp
 from shoal.store.api import Store, Streams
-from shoal.types import MAX_VERSION, NO_STREAM, Event, NewEvent, timestamp
-from shoal_host.arguments.options import Target, environment, with_store
-from shoal_host.commands.events.history_checks import ImportCheck
-from shoal_host.commands.start.append_lines import Appender
-from shoal_host.event_files.event_ids import RowIds, with_chained_ids
+from shoal.store.transfer.together import CALLS_AT_ONCE, together
+from shoal.types import MAX_VERSION, Event, NewEvent, StreamPage, timestamp
+from shoal_host.commands.events.history_checks import ImportCheck, SizeLimits
+from shoal_host.commands.start.append_probes import GROUP_STREAMS, REFUSALS, Survey, are_unknown, may_exist
+from shoal_host.commands.start.appender import Appender
+from shoal_host.event_files.event_ids import Chain, FormerIds
 from shoal_host.event_files.records import Record, StreamRecords
 from shoal_host.event_files.repeats import RUN_ROWS, Repeat, Repeats
 from shoal_host.event_files.rereading import Reread
 from shoal_host.terminal.exits import visible
+from shoal_host.terminal.progress import ProgressBar
 
 SAMPLE_EVENTS: Final = 500
 """How many events are compared at each end of a stream, and on each side of the time of the file's first row."""
@@ -68,113 +60,115 @@ def not_compared(why: str) -> list[str]:
     return [f"the rows are not compared with the stored events, because {why}"] if sys.stderr.isatty() else []
 
 
-def repeat_warnings(
-    target: Target,
-    streams: StreamRecords,
-    *,
-    are_timed: bool,
-    once: bool,
+async def repeat_warnings(
+    streams: StreamRecords, survey: Survey, work: ProgressBar, store: Store, *, are_timed: bool, once: bool
 ) -> tuple[list[str], bool]:
     """Return warnings, and whether the import would store rows that a stream seems to have. Raises Unavailable.
 
-    `once` says that the import gives ids to the rows, by which the stream recognises them. `are_timed` says that the
-    file is a table with a time column.
+    The streams are sorted by id, and their records can be read many times. `once` says that the records have ids, by
+    which the stream recognises them. `are_timed` says that the file is a table with a time column.
+    `survey` gets each stream's first page.
     """
-    connection = AsyncExitStack()
     warnings: list[str] = []
-    with asyncio.Runner() as runner:
-        store = runner.run(connection.enter_async_context(environment().connect(target)))
-        try:
-            for number, (stream_id, records) in enumerate(streams, 1):
-                rows = (
-                    row
-                    for row in (with_chained_ids(records, stream_id) if once else records)
-                    if not row.is_units
-                )
-                if not (first := list(islice(rows, RUN_ROWS))):
-                    continue
+    limits = SizeLimits(store)
+    number = 0
+    try:
+        async with aclosing(_first_pages(store.streams, streams)) as with_pages:
+            async for stream_id, rows, head in with_pages:
+                survey.add(stream_id, head)
+                number += 1
                 # `spread` is the number of short pages: `SPREAD_PAGES` divided by the stream's number, rounded up. The
                 # streams of one file were probably imported together, so the later ones need fewer pages.
                 spread = -(-SPREAD_PAGES // number)
-                pages = runner.run(_sample(store.streams, stream_id, first[0].event, spread))
-                times = [event.clock_us for page in pages for event in page if not event.lost]
-                history = ImportCheck(store, stream_id, times, has_row_ids=once and are_timed)
-                watched = history.watching(chain(first, rows))
-                if pages and once:
-                    repeats = Repeats(pages, first)
-                    look_up = partial(_at_time_of, runner, store.streams, stream_id)
-                    _compare(repeats, watched, pages, look_up, are_timed=are_timed)
-                    if repeat := runner.run(_first_new(store, repeats.found())):
+                pages = await _sample(store.streams, head, rows, spread) if head else []
+                if head and pages and once:
+                    found = await _repeats(store.streams, head, pages, rows, work, are_timed=are_timed)
+                    if repeat := await _first_new(store, found):
                         return [*warnings, _described(repeat)], True
-                else:
-                    # The stream has no events, or the import does not deduplicate. The rows are read only so that
-                    # `history` sees them. For a new stream, the first rows are enough to show the file's order.
-                    deque(islice(watched, None if pages else ORDER_ROWS), 0)
-                warnings = warnings or runner.run(history.of_limits())
-                if pages and (doubled := runner.run(history.of_roll_ups())):
+                history = ImportCheck(store, stream_id, [*chain.from_iterable(pages)])
+                # For a new stream, the first rows are enough to show the file's order.
+                history.watch(islice(rows, None if pages else ORDER_ROWS))
+                warnings = warnings or await history.of_limits(limits)
+                # Only a stream whose first events were removed can have roll-ups.
+                if pages and pages[0][0].version and (doubled := await history.of_roll_ups()):
                     return warnings + doubled, True
-        except (
-            InvalidRequest,
-            StreamTombstoned,
-        ):  # the import reports what the node has against a row or stream
-            return warnings, False
-        except Forbidden:  # a token that may not read can still append
-            return not_compared("the token does not allow it"), False
-        except Unavailable:
-            raise
-        except ShoalError as error:
-            return [f"the rows could not be compared with the stored events: {error.detail}"], False
-        finally:
-            runner.run(connection.aclose())
+                work.advance(0)
+    except (InvalidRequest, StreamTombstoned):  # the import reports what the node has against a row or stream
+        return warnings, False
+    except Forbidden:  # a token that may not read can still append
+        return not_compared("the token does not allow it"), False
+    except Unavailable:
+        raise
+    except ShoalError as error:
+        return [f"the rows could not be compared with the stored events: {error.detail}"], False
     return warnings, False
 
 
-async def are_new(stream_ids: Iterable[str], store: Store) -> bool:
-    """Return whether none of the streams exists."""
-    for stream_id in stream_ids:
-        # An append with an impossible version stores nothing, and tells also a token that may not read.
-        try:
-            await store.streams.append(stream_id, MAX_VERSION, [NewEvent("probe", None)])
-        except WrongExpectedVersion as error:
-            if error.actual != NO_STREAM:
-                return False
-        except (InvalidRequest, Forbidden, StreamTombstoned):  # the import reports those
-            return False
-    return True
-
-
-def reread_warnings(target: Target, rows: Iterable[Reread]) -> list[str]:
+async def reread_warnings(rows: Iterable[Reread], store: Store) -> list[str]:
     """Warn if a stream has a row only in the meaning that it had before the file got its deciding cell."""
-    for row in rows:
-        if with_store(target, partial(_has_only_former, row)):
-            return [
-                (
-                    f"{visible(row.stream_id)} has line {row.line} with another meaning, from an import in which no "
-                    "cell showed the order of day and month, or the decimal sign. Such rows would be stored again, "
-                    "beside the wrong ones: import the file into a new stream"
-                )
-            ]
+    rest = iter(rows)
+    while some := [*islice(rest, GROUP_STREAMS)]:
+        former: dict[str, list[NewEvent]] = {}
+        for row in some:
+            former.setdefault(row.stream_id, []).append(row.before)
+        for row in () if await are_unknown(store.streams, former) else some:
+            if await _has(store, row.stream_id, row.before) and not await _has(store, row.stream_id, row.now):
+                return [
+                    (
+                        f"{visible(row.stream_id)} has line {row.line} with another meaning, from an import in which "
+                        "no cell showed the order of day and month, or the decimal sign. Such rows would be stored "
+                        "again, beside the wrong ones: import the file into a new stream"
+                    )
+                ]
     return []
-
-
-async def _has_only_former(row: Reread, store: Store) -> bool:
-    return await _has(store, row.stream_id, row.before) and not await _has(store, row.stream_id, row.now)
 
 
 async def _has(store: Store, stream_id: str, event: NewEvent) -> bool:
     try:
         await store.streams.append(stream_id, MAX_VERSION, [event])
-    except (WrongExpectedVersion, EventDeleted, EventIdReused, InvalidRequest, Forbidden, StreamTombstoned):
+    except REFUSALS:
         return False
     return True
 
 
-async def _sample(streams: Streams, stream_id: str, first: NewEvent, spread: int) -> list[list[Event]]:
-    """Read the pages of a stream in which an earlier import of the same rows is most likely to be."""
+async def _first_pages(
+    streams: Streams, rows: StreamRecords
+) -> AsyncGenerator[tuple[str, Iterable[Record], StreamPage | None]]:
+    """Yield each stream's id and rows, with its first page if it exists."""
+    rest = iter(rows)
+    while group := dict(islice(rest, GROUP_STREAMS)):
+        unread = await may_exist(streams, [*group])
+        pages: dict[str, StreamPage | ShoalError] = {}
+        for stream_id, its_rows in group.items():
+            if unread and unread[0] == stream_id:
+                some = unread[:CALLS_AT_ONCE]
+                del unread[:CALLS_AT_ONCE]
+                pages = dict(
+                    zip(some, await together(_short_page(streams, each) for each in some), strict=True)
+                )
+            page = pages.get(stream_id)
+            if isinstance(page, StreamNotFound):
+                page = None
+            elif isinstance(page, ShoalError):
+                raise page
+            elif page is not None and page.next is not None:
+                page = await streams.read_page(stream_id, None, SAMPLE_EVENTS)
+            yield stream_id, its_rows, page
+
+
+async def _short_page(streams: Streams, stream_id: str) -> StreamPage | ShoalError:
+    """Return a page that takes little memory beside many others, or the error, which must wait for its turn."""
     try:
-        head = await streams.read_page(stream_id, None, SAMPLE_EVENTS)
-    except StreamNotFound:
-        return []
+        return await streams.read_page(stream_id, None, min(SAMPLE_EVENTS, SPREAD_EVENTS))
+    except ShoalError as error:
+        return error
+
+
+async def _sample(
+    streams: Streams, head: StreamPage, rows: Iterable[Record], spread: int
+) -> list[list[Event]]:
+    """Read the pages of a stream in which an earlier import of the same rows is most likely to be."""
+    stream_id = head.stream_id
     pages = [head]
     if head.next is not None:
         pages.append(await streams.read_page(stream_id, None, SAMPLE_EVENTS, "backward"))
@@ -183,46 +177,59 @@ async def _sample(streams: Streams, stream_id: str, first: NewEvent, spread: int
         # The pages of a shorter stream overlap, so that each run of rows lies whole in one of them.
         # The step is the length of `between` divided by `spread` and rounded up, but at least `RUN_ROWS`.
         starts = between[:: max(RUN_ROWS, -((between.start - between.stop) // spread))]
-        pages += [await streams.read_page(stream_id, max(0, start), SPREAD_EVENTS) for start in starts]
-        if (time := first.occurred_at) is not None:
+        pages += await together(
+            streams.read_page(stream_id, max(0, start), SPREAD_EVENTS) for start in starts
+        )
+        if (time := next(iter(rows)).event.occurred_at) is not None:
             pages.append(await streams.read_page(stream_id, None, SAMPLE_EVENTS, since=time))
             pages.append(await streams.read_page(stream_id, None, SAMPLE_EVENTS, "backward", until=time))
     return [sorted(page.events, key=lambda event: event.version) for page in pages if page.events]
 
 
-def _at_time_of(runner: asyncio.Runner, streams: Streams, stream_id: str, row: NewEvent) -> list[Event]:
-    time = timestamp(parse_timestamp(row.occurred_at, "occurred_at"))
-    return list(runner.run(streams.read_page(stream_id, None, SPREAD_EVENTS, since=time, until=time)).events)
+async def _at_times_of(streams: Streams, stream_id: str, rows: Iterable[Record]) -> list[Event]:
+    """Return the events that have the time of one in `LOOKUP_ROWS` rows."""
+
+    async def at(time_us: int) -> list[Event]:
+        time = timestamp(time_us)
+        return (await streams.read_page(stream_id, None, SPREAD_EVENTS, since=time, until=time)).events
+
+    times = (row.event.occurred_at for row in islice(rows, 0, None, LOOKUP_ROWS))
+    distinct = {parse_timestamp(time, "occurred_at") for time in times if time is not None}
+    return [*chain.from_iterable(await together(map(at, sorted(distinct))))]
 
 
-def _compare(
-    repeats: Repeats,
-    rows: Iterable[Record],
+async def _repeats(
+    streams: Streams,
+    head: StreamPage,
     pages: list[list[Event]],
-    look_up: Callable[[NewEvent], list[Event]],
+    rows: Iterable[Record],
+    work: ProgressBar,
     *,
     are_timed: bool,
-) -> None:
-    """Pass the rows to `repeats`, with the ids that the import would give them."""
-    with closing(RowIds(pages[0][0].stream_id)) as row_ids:
-        # If a row is stored under a chained id, `RowIds` returns that id instead of a row id, as it does in the import.
-        # Here it knows only the events given to `remember`. Without them, such a row could be taken for a repeat.
-        row_ids.remember(chain.from_iterable(pages))
-        for number, row in enumerate(rows):
-            if number % LOOKUP_ROWS == 0 and row.event.occurred_at is not None:
-                stored = look_up(row.event)
-                row_ids.remember(stored)
-                repeats.add(stored)
+) -> list[Repeat]:
+    """Return the rows that resemble a stored event which the import does not recognise."""
+    stream_id = head.stream_id
+    at_times = [] if head.next is None else await _at_times_of(streams, stream_id, rows)
+    stored = [*chain(*pages, at_times)]
+    if not {event.event_id for event in stored}.difference(row.event.event_id for row in rows):
+        return []
+    repeats = Repeats(pages, [*islice(rows, RUN_ROWS)])
+    repeats.add(at_times)
+    with closing(FormerIds(stream_id)) as former:
+        # A row that is stored under a chained id is sent with that id, and must not be taken for a repeat.
+        former.remember(stored if are_timed else ())
+        chained = Chain(stream_id, are_timed=True) if former.has_chained else None
+        for row in rows:
+            work.advance(0)
+            chained_id = chained.event_of(row).event_id if chained else None
             # `follow` must see every row. It returns whether some stored event has this row's values.
             if repeats.follow(row):
-                # `misread` is set if older releases parsed the row's time wrongly, and is the event as they stored it.
-                # Their id is a hash of that event, so `with_chained_ids` puts it there and not on `row.event`.
-                chained_id = (row.misread or row.event).event_id
-                event = row_ids.with_id(row.event) if are_timed else row.event
+                sent = former.to_send(row)
                 # `compare` notes a repeat if a stored event also has the row's time, or if both end the same sequence
                 # of values and other options could explain their times. A stored event with one of these two ids is
                 # never reported, because the import recognises it.
-                repeats.compare(row._replace(event=event), (chained_id, event.event_id))
+                repeats.compare(sent, (chained_id, sent.event.event_id))
+    return repeats.found()
 
 
 async def _first_new(store: Store, found: list[Repeat]) -> Repeat | None:

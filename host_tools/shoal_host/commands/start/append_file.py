@@ -1,21 +1,23 @@
 """Looks at a whole file before `shoal append` stores any of it, because a stored row cannot be taken back.
 
-`checked_file` takes these steps, each with its own pass through the file:
+`checked_input` takes these steps:
 
 1. It asks about the first and the last line.
-2. `_with_decisions` finds the decimal sign, and the order of day and month.
-3. `_WholeFile` converts every row, and lets `repeat_warnings` compare the rows with the stored events on their way.
-4. For a new stream, `_unread` finds what the options overlook. For any other, `reread_rows` finds changed meanings.
+2. `_with_decisions` searches the file for the decimal sign, and for the order of day and month.
+3. `_convert` converts every row, once. The records wait in a temporary file, from which they are later sent.
+4. `repeat_warnings` compares the records with the stored events.
+5. For a new stream, it asks about what the options overlook. For any other, `reread_rows` finds changed meanings.
 """
 
 from __future__ import annotations
 
 import os
-from collections import Counter, deque
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from functools import partial
-from typing import Final
+from itertools import islice
+from typing import Final, NamedTuple
 
 from shoal.errors import InvalidRequest, ShoalError
 from shoal.model.encoding.names import check_event_type
@@ -23,19 +25,20 @@ from shoal.model.time.timestamps import occurred
 from shoal.types import Limits
 from shoal_host.arguments.options import Target, with_store
 from shoal_host.commands.start.append_checks import (
-    are_new,
     not_compared,
     repeat_warnings,
     reread_warnings,
 )
-from shoal_host.commands.start.append_source import TABLES, Source
+from shoal_host.commands.start.append_probes import Survey, are_new
+from shoal_host.commands.start.append_source import Source
 from shoal_host.event_files.deciding_cells import decide_decimal, decide_order, doubts_of_order
 from shoal_host.event_files.json_times import time_texts
-from shoal_host.event_files.layout import TableOptions, find_layout
+from shoal_host.event_files.layout import TABLES, TableOptions, find_layout
 from shoal_host.event_files.records import Record, Report, StreamRecords
 from shoal_host.event_files.rereading import as_before, reread_rows
+from shoal_host.event_files.spool import Spool
 from shoal_host.event_files.tables import Table, open_table
-from shoal_host.event_files.unread_columns import unread_dates, unread_numbers
+from shoal_host.event_files.unread_columns import UnreadNumbers, unread_dates
 from shoal_host.terminal.exits import Failure, Interrupted
 from shoal_host.terminal.progress import ProgressBar
 from shoal_host.terminal.prompts import ask_yes_no
@@ -48,28 +51,44 @@ _WIDEST: Final = Limits(event_type_bytes=4096)
 """No node allows more. Only the node knows its own limits."""
 
 
-def checked_file(target: Target, source: Source, *, once: bool, yes: bool) -> tuple[Source, list[str]]:
-    """Return the source as it must be read, and warnings to print. A pipe is not checked.
+class Input(NamedTuple):
+    """The records to send, a function that says whether the next one has arrived, and warnings to print."""
 
-    Raises InvalidRequest for a faulty line, Failure if the user declines, Interrupted and Unavailable.
+    streams: StreamRecords
+    has_more: Callable[[], bool]
+    warnings: list[str]
+
+
+@contextmanager
+def checked_input(
+    target: Target, source: Source, report: Report, survey: Survey, *, yes: bool
+) -> Iterator[Input]:
+    """Yield what the source has. A pipe is not checked, and is read only while its records are taken.
+
+    Raises InvalidRequest for a faulty line, Failure if the user declines, Interrupted, Unavailable and OSError.
     """
     file = source.input
     if not file.seekable() or file.isatty():
-        return source, not_compared("a pipe can be read only once") if once else []
+        yield Input(*source.read(report), not_compared("a pipe can be read only once") if source.once else [])
+        return
     # What a logger adds from now on is left for the next import, because it is not checked.
     if not (part := _rest_of(source)):
-        return source, []
+        yield Input(*source.read(report), [])
+        return
     source = source._replace(part=part)
     if not yes:
         _confirm_names(source)
         source = source._replace(growing=source.growing or _holds_back_last_line(source, part))
-    with _before_storing(), ProgressBar("checking the file") as work:
-        source = _with_decisions(source._replace(work=work))
-        warnings, question = _findings(target, source, work, once=once)
-    if yes or question is None:
-        return source, warnings
-    warn_and_ask(warnings, question, yes=False, declined=_NOTHING_STORED)
-    return source, []
+    with closing(Spool[Record]()) as streams:
+        with _before_storing(), ProgressBar("checking the file") as work:
+            source = _with_decisions(source._replace(work=work))
+            numbers = UnreadNumbers()
+            _convert(source, source.read(report, numbers.watch)[0], streams, work)
+            warnings, question = _findings(target, source, streams, numbers, survey, work)
+        if question is not None and not yes:
+            warn_and_ask(warnings, question, yes=False, declined=_NOTHING_STORED)
+            warnings = []
+        yield Input(streams, lambda: True, warnings)
 
 
 @contextmanager
@@ -156,87 +175,64 @@ def _table(source: Source, options: TableOptions) -> Table | None:
 def _times(source: Source, options: TableOptions) -> Iterator[tuple[int, str]]:
     """Yield the line number and the text of each time."""
     if source.form not in TABLES:
-        for _, records in source._replace(table=None).read(Report(None))[0]:
+        for _, records in source._replace(table=None, once=False, hints=False).read(Report())[0]:
             yield from ((record.line, text) for record, _, text in time_texts(records, options))
     elif table := _table(source, options):
         yield from ((row.line, row.text(table.columns.times)) for row in table.rows)
 
 
+def _convert(source: Source, read: StreamRecords, streams: Spool[Record], work: ProgressBar) -> None:
+    """Put all records that are `read` into `streams`. Raises InvalidRequest for the first faulty line."""
+    has_own_types = source.common.event_type == "-"
+    for stream_id, records in read:
+        for record in records:
+            if has_own_types:
+                _check_type_and_time(record)
+            streams.add(stream_id, record, len(record.event.data))
+            work.advance(1)
+
+
 def _findings(
-    target: Target, source: Source, work: ProgressBar, *, once: bool
+    target: Target,
+    source: Source,
+    streams: StreamRecords,
+    numbers: UnreadNumbers,
+    survey: Survey,
+    work: ProgressBar,
 ) -> tuple[list[str], str | None]:
-    """Read every row. Return warnings, and the question that they raise, if any."""
+    """Return warnings, and the question that they raise, if any."""
     options = source.table
-    are_timed = options is not None and bool(options.time_columns)
-    whole = _WholeFile(source, work)
     warnings, repeats = (
-        repeat_warnings(target, whole.streams, are_timed=are_timed, once=once)
-        if once or are_timed
+        with_store(
+            target,
+            partial(repeat_warnings, streams, survey, work, are_timed=source.has_times, once=source.once),
+        )
+        if source.once or source.has_times
         else ([], False)
     )
-    whole.finish()
     if repeats:
         return warnings, "Store them again?"
     if options is None:
         return warnings, None
-    if with_store(target, partial(are_new, whole.first_streams)):
-        doubts = _unread(source, options)
+    # A table without rows has no stream in `streams`, and nothing to doubt.
+    first_streams = [stream_id for stream_id, _ in islice(streams, _FIRST_STREAMS)]
+    if not first_streams or with_store(target, partial(are_new, first_streams)):
+        doubts = _doubts_of_dates(source, options) + numbers.warnings(options)
         return warnings + doubts, "Store the rows anyway?" if doubts else None
-    if once and (former := as_before(options)):
-        before, now = (each.read(Report(None))[0] for each in (source._replace(table=former), source))
-        if doubts := reread_warnings(target, reread_rows(before, now, are_timed=are_timed)):
+    if source.once and (former := as_before(options)):
+        before = source._replace(table=former, hints=False).read(Report())[0]
+        if doubts := with_store(target, partial(reread_warnings, reread_rows(before, streams))):
             return warnings + doubts, "Store them again?"
     return warnings, None
 
 
-def _unread(source: Source, options: TableOptions) -> list[str]:
+def _doubts_of_dates(source: Source, options: TableOptions) -> list[str]:
     warnings = []
     if options.time_columns and not (options.time_format or options.found_order):
         warnings += doubts_of_order(_times(source, options))
     if source.form in TABLES and (table := _table(source, options)):
         warnings += unread_dates(table.columns, table.rows)
-    if source.form in TABLES and (table := _table(source, options)):
-        warnings += unread_numbers(table.columns, table.rows, options)
     return warnings
-
-
-class _WholeFile:
-    """One pass through all records. A caller may take some or all of `streams`, and `finish` reads the rest."""
-
-    def __init__(self, source: Source, work: ProgressBar) -> None:
-        self.streams = self._streams(source)
-        self.first_streams: list[str] = []
-        self._work = work
-        self._has_own_types = source.common.event_type == "-"
-        self._error: InvalidRequest | None = None
-
-    def finish(self) -> None:
-        """Raise InvalidRequest for the first faulty line. For the caller, such a line has only ended `streams`."""
-        deque(self.streams, 0)
-        if self._error is not None:
-            raise self._error
-
-    def _streams(self, source: Source) -> StreamRecords:
-        try:
-            for stream_id, records in source.read(Report(None))[0]:
-                if len(self.first_streams) < _FIRST_STREAMS:
-                    self.first_streams.append(stream_id)
-                yield stream_id, (checked := self._checked(records))
-                deque(checked, 0)
-                if self._error is not None:
-                    return
-        except InvalidRequest as error:
-            self._error = error
-
-    def _checked(self, records: Iterator[Record]) -> Iterator[Record]:
-        try:
-            for record in records:
-                if self._has_own_types and not record.is_units:
-                    _check_type_and_time(record)
-                self._work.advance(1)
-                yield record
-        except InvalidRequest as error:
-            self._error = error
 
 
 def _check_type_and_time(record: Record) -> None:

@@ -9,9 +9,8 @@ from pathlib import Path
 import pytest
 
 from shoal.storage.transfer.pieces import open_joined
-from shoal.types import NewEvent
 from shoal_host.event_files import csv_export
-from shoal_host.event_files.event_ids import RowIds
+from shoal_host.event_files.spool import Scratch
 from tests.support.fixtures.cli import Shell
 
 
@@ -41,11 +40,9 @@ def test_a_table_needs_the_temporary_directory_only_without_an_output_file(full:
 
 
 def test_an_import_names_the_temporary_directory(full: Path) -> None:
-    rows = (NewEvent("t", b"%d" % number, occurred_at="2026-01-01T00:00:00Z") for number in range(999))
-    with closing(RowIds("bed")) as ids:
-        ids._db.execute("PRAGMA max_page_count = 1")
-        with pytest.raises(OSError, match="TMPDIR") as caught:
-            list(map(ids.with_id, rows))
+    scratch = Scratch("CREATE TABLE rows (row BLOB); PRAGMA max_page_count = 2")
+    with closing(scratch), pytest.raises(OSError, match="TMPDIR") as caught:
+        scratch.write("INSERT INTO rows VALUES (?)", [(bytes(10_000),)])
     assert str(full) in str(caught.value)
 
 
