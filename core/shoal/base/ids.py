@@ -82,8 +82,8 @@ def unpack(stored: bytes | str) -> str:
     """Convert a stored event id back to text. This is the inverse of `pack`."""
     if isinstance(stored, str):
         return stored
-    digits = stored.hex()
-    return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
+    groups = stored.hex("-", 2)
+    return f"{groups[:4]}{groups[5:29]}{groups[30:34]}{groups[35:]}"
 
 
 def is_uuid(value: object) -> bool:

@@ -16,21 +16,24 @@ from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
 from decimal import Decimal, InvalidOperation
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar
 
 import msgspec
 from msgspec import Raw
 
 from shoal.base.decimals import exact_value, read_number
 from shoal.base.ids import unpack
+from shoal.client.http_messages import Response
 from shoal.client.selections import UNLIMITED
 from shoal.errors import InternalError, InvalidRequest
 from shoal.model import append_frames
 from shoal.model.encoding.values import encode_value
-from shoal.model.event_json import ReadEvent, ReadSnapshot, SentEvent, microseconds
+from shoal.model.event_json import ReadEvent, ReadSnapshot, microseconds
 from shoal.model.machine.commands import ProposedEvent, Write
 from shoal.model.machine.subscription_options import in_effect
+from shoal.model.stored_pages import STORED, StoredEvent, check_json, events_of
 from shoal.model.time.timestamps import YEAR_US
+from shoal.store.common.copying import COPYING
 from shoal.types import (
     CBOR,
     JSON,
@@ -47,6 +50,8 @@ from shoal.types import (
 )
 
 T = TypeVar("T")
+E = TypeVar("E")
+P = TypeVar("P", "StreamEvents[Any]", "AllEvents[Any]")
 
 
 _encode = msgspec.json.Encoder(decimal_format="number").encode
@@ -89,31 +94,24 @@ class ReadParked(ReadEvent, kw_only=True):
         return made
 
 
-class StreamEvents(msgspec.Struct):
+class StreamEvents(msgspec.Struct, Generic[E]):
     """A page of events from one stream."""
 
     stream_id: str
     version: int
-    events: list[ReadEvent]
+    events: list[E]
     next: int | None
     begins_at: int | None = None
 
 
-class AllEvents(msgspec.Struct):
+class AllEvents(msgspec.Struct, Generic[E]):
     """A page of events from all streams."""
 
-    events: list[ReadEvent]
+    events: list[E]
     head: int
     next: int
     removed_through: int | None = None
     removals: int = 0
-
-
-class SentEvents(msgspec.Struct):
-    """A page of events from all streams that are only passed on."""
-
-    events: list[SentEvent]
-    next: int
 
 
 class Snapshots(msgspec.Struct):
@@ -209,6 +207,27 @@ def decode(raw: bytes, shape: type[T]) -> T:
         return msgspec.json.decode(raw, type=shape)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise not_understood(error) from error
+
+
+def page(response: Response, shape: type[P]) -> P:
+    """Decode a page, and convert its events to `Event`s. Raises InternalError.
+
+    The page is JSON if the node has release 0.10, or if a proxy has replaced the request's `Accept` header.
+    """
+    generic: Any = shape
+    if response.headers.get("Content-Type") != STORED:
+        found: P = decode(response.body, generic[ReadEvent])
+        found.events = [each.event() for each in found.events]
+        return found
+    try:
+        found = msgspec.msgpack.decode(response.body, type=generic[StoredEvent])
+        found.events = events_of(found.events)
+        # For a copy, the node has compared each event with its hash.
+        if not COPYING.get():
+            check_json(found.events)
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+        raise not_understood(error) from error
+    return found
 
 
 class _SeriesPoint(msgspec.Struct, frozen=True, gc=False):

@@ -21,6 +21,7 @@ from shoal.model.capabilities import ACTIVE_CONSUMER, AS_OF, CREATED, KEPT_SNAPS
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.receipts import PROGRESS, PROGRESS_FORM, RECEIPTS
 from shoal.model.sites.reports import SITE
+from shoal.model.stored_pages import STORED
 from shoal.types import MAX_VERSION, Limits
 
 Operations = Mapping[str, Mapping[str, Mapping[str, Any]]]
@@ -379,7 +380,9 @@ def _success(success: Response, schemas: _Schemas, more_headers: tuple[str, ...]
     response: dict[str, Any] = {"description": success.meaning}
     if success.body is not None:
         schema = schemas.of(success.body)
-        response["content"] = {media: {"schema": _body_schema(media, schema)} for media in success.media}
+        # The stored form is only for shoal's own client.
+        public = (media for media in success.media if media != STORED)
+        response["content"] = {media: {"schema": _body_schema(media, schema)} for media in public}
     headers = (*success.headers, *more_headers)
     if headers:
         response["headers"] = {

@@ -14,7 +14,6 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
-from msgspec.structs import force_setattr
 
 from shoal.base.decimals import exact_value
 from shoal.base.ids import unpack
@@ -23,8 +22,6 @@ from shoal.types import CBOR, JSON, LOST_MARK, Event, Snapshot, timestamp
 _LAZY_BYTES = 128
 _EMPTY_OBJECT = Raw(b"{}")
 _EMPTY_LIST = Raw(b"[]")
-_ABSENT: Any = UNSET
-"""The default of a field of the type `Raw`, which no union may include."""
 _EPOCH = datetime.fromtimestamp(0, UTC)
 _recent_timestamp = lru_cache(maxsize=4)(timestamp)
 """Caches the last formatted timestamps, because events that were stored or measured together share one."""
@@ -245,20 +242,6 @@ class ReadEvent(ReadPayload):
         return made
 
 
-class SentEvent(RecordedEvent, frozen=True):
-    """An event in a JSON response that is only passed on. It is encoded as it was sent, but with `clock_time`."""
-
-    tags: Raw
-    data: Raw = _ABSENT
-    data_base64: bytes | UnsetType = UNSET  # type: ignore[assignment]
-    metadata: Raw = _ABSENT
-    metadata_base64: bytes | UnsetType = UNSET  # type: ignore[assignment]
-
-    def __post_init__(self) -> None:
-        if self.clock_time is UNSET:
-            force_setattr(self, "clock_time", self.timestamp)
-
-
 class ReadSnapshot(ReadPayload):
     """A snapshot in a response."""
 
@@ -274,45 +257,73 @@ class ReadSnapshot(ReadPayload):
 def microseconds(time: datetime) -> int:
     """Convert a timestamp from a response to microseconds since 1970."""
     since = time - _EPOCH
-    return (
-        since.days * 86_400 + since.seconds
-    ) * 1_000_000 + since.microseconds  # twice as fast as a division
+    # This is twice as fast as a division.
+    return (since.days * 86_400 + since.seconds) * 1_000_000 + since.microseconds
 
 
 # -- printed by commands ---------------------------------------------------------------------------
 
 
-def event_fields(event: Event) -> dict[str, Any]:
-    """Return the event's fields for CLI output. `clock_time` is always included, and `lost` only if it is true.
+class PrintedEvent(msgspec.Struct, gc=False):
+    """An event as `--json` prints it.
 
     A CBOR payload appears both decoded and in base64, because JSON cannot distinguish byte strings from text.
     """
-    # This runs for every event that is printed, so it avoids the properties of `Event`.
-    content_type = event.content_type
-    is_lost = event.metadata_type == LOST_MARK
-    name, data = _printed(event.data_raw, content_type)
-    fields = {
-        "stream_id": event.stream_id,
-        "version": event.version,
-        "position": event.position,
-        "event_id": unpack(event.id_raw),
-        "event_type": event.event_type,
-        name: data,
-        "metadata": _printed_metadata(event.metadata_raw, event.metadata_type),
-        "tags": _EMPTY_LIST if event.tags_raw is None else Raw(event.tags_raw),
-        "epoch_us": event.epoch_us,
-        "timestamp": _recent_timestamp(event.epoch_us),
-        "clock_time": _recent_timestamp(event.epoch_us if event.clock_raw is None else event.clock_raw),
-        "data_content_type": content_type or JSON,
-        "metadata_content_type": JSON if is_lost else event.metadata_type or JSON,
-    }
-    if is_lost:
-        fields["lost"] = True
-    if content_type == CBOR and event.data_raw:
-        fields["data_base64"] = b64encode(event.data_raw).decode()
-    if event.metadata_type == CBOR and event.metadata_raw:
-        fields["metadata_base64"] = b64encode(event.metadata_raw).decode()
-    return fields
+
+    stream_id: str
+    version: int
+    position: int
+    event_id: str
+    event_type: str
+    data: Any
+    data_base64: str | UnsetType
+    metadata: Any
+    tags: Raw
+    epoch_us: int
+    timestamp: str
+    clock_time: str
+    data_content_type: str
+    metadata_content_type: str
+    lost: bool | UnsetType = UNSET
+    metadata_base64: str | UnsetType = UNSET
+
+
+def printed(event: Event) -> PrintedEvent:
+    """Convert an event for `--json`."""
+    # This runs for every event that is printed, so it avoids keyword arguments and the properties of `Event`.
+    epoch_us = event.epoch_us
+    made = PrintedEvent(
+        event.stream_id,
+        event.version,
+        event.position,
+        unpack(event.id_raw),
+        event.event_type,
+        Raw(event.data_raw),
+        UNSET,
+        _EMPTY_OBJECT if event.metadata_raw is None else Raw(event.metadata_raw),
+        _EMPTY_LIST if event.tags_raw is None else Raw(event.tags_raw),
+        epoch_us,
+        _recent_timestamp(epoch_us),
+        _recent_timestamp(epoch_us if event.clock_raw is None else event.clock_raw),
+        event.content_type or JSON,
+        JSON,
+    )
+    if made.data_content_type != JSON:
+        made.data = printed_payload(event.data_raw, event.content_type).get("data", UNSET)
+        made.data_base64 = b64encode(event.data_raw).decode()
+    if event.metadata_type == LOST_MARK:
+        made.lost = True
+    elif event.metadata_type == CBOR:
+        made.metadata = _printed_metadata(event.metadata_raw, CBOR)
+        made.metadata_content_type = CBOR
+        made.metadata_base64 = b64encode(event.metadata_raw or b"").decode() or UNSET
+    return made
+
+
+def event_fields(event: Event) -> dict[str, Any]:
+    """Return the fields that `--json` prints, so that a command can add others."""
+    fields = msgspec.structs.asdict(printed(event))
+    return {name: value for name, value in fields.items() if value is not UNSET}
 
 
 def snapshot_fields(snapshot: Snapshot) -> dict[str, Any]:
@@ -329,18 +340,14 @@ def snapshot_fields(snapshot: Snapshot) -> dict[str, Any]:
 
 def printed_payload(raw: bytes, content_type: str | None) -> dict[str, Any]:
     """Return a dict with the payload under `data` if it is JSON or CBOR, and under `data_base64` otherwise."""
-    return dict([_printed(raw, content_type)])
-
-
-def _printed(raw: bytes, content_type: str | None) -> tuple[str, Any]:
-    if content_type is None or content_type == JSON:
-        return "data", Raw(raw)
+    if content_type in {None, JSON}:
+        return {"data": Raw(raw)}
     if content_type == CBOR:
         import cbor2
 
-        return "data", cbor2.loads(raw)
-    return "data_base64", b64encode(raw).decode()
+        return {"data": cbor2.loads(raw)}
+    return {"data_base64": b64encode(raw).decode()}
 
 
 def _printed_metadata(raw: bytes | None, content_type: str | None) -> Any:
-    return {} if raw is None else _printed(raw, content_type)[1]
+    return {} if raw is None else printed_payload(raw, content_type)["data"]

@@ -35,7 +35,7 @@ class SentRead(Message, frozen=True):
 
 
 class Part(Message, frozen=True):
-    """A part of the body that a request would have got, after which `left_bytes` follow. Only errors have `headers`."""
+    """A part of the body that a request would have got, after which `left_bytes` follow."""
 
     number: int
     status: int

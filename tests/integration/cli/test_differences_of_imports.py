@@ -250,9 +250,9 @@ async def test_names_that_are_removed_during_the_export_come_along(old, new, fil
     await old.add("s", NewEvent("t", {}, tags=["late"]), NewEvent("t", {}))
     next_page = exporting.Export._next_page
 
-    async def scavenging(self, *arguments):
+    async def scavenging(self):
         await self._store.streams.scavenge("s", keep_versions=1, require_snapshot=False)
-        async for items in next_page(self, *arguments):
+        async for items in next_page(self):
             yield items
 
     monkeypatch.setattr(exporting.Export, "_next_page", scavenging)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -11,7 +12,8 @@ from shoal.base.tagged import Sum, read_tag
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.cbor import GREATEST_INTEGER, LEAST_INTEGER, MAX_DIGITS
 from shoal.model.event_json import RecordedEvent, SavedSnapshot, event_as
-from shoal.types import AggregateResult, EventsPage, StreamPage
+from shoal.model.stored_pages import STORED, as_stored
+from shoal.types import AggregateResult, Event, EventsPage, StreamPage
 
 
 class StreamEvents(msgspec.Struct, frozen=True):
@@ -51,16 +53,20 @@ class SnapshotList(msgspec.Struct, frozen=True):
     snapshots: list[SavedSnapshot]
 
 
+def _events(events: Sequence[Event], media: str) -> list[RecordedEvent]:
+    return as_stored(events) if media == STORED else [event_as(RecordedEvent, each, media) for each in events]
+
+
 def stream_page(page: StreamPage, media: str) -> StreamEvents:
     """Convert a page of a stream to a response body for the media type `media`."""
-    events = [event_as(RecordedEvent, each, media) for each in page.events]
+    events = _events(page.events, media)
     begins_at = UNSET if page.begins_at is None else page.begins_at
     return StreamEvents(page.stream_id, page.version, events, page.next, begins_at)
 
 
 def all_page(page: EventsPage, media: str) -> AllEvents:
     """Convert a page of all streams to a response body for the media type `media`."""
-    events = [event_as(RecordedEvent, each, media) for each in page.events]
+    events = _events(page.events, media)
     return AllEvents(events, page.head, page.next, page.removed_through or UNSET, page.removals or UNSET)
 
 

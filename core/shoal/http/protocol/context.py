@@ -32,6 +32,7 @@ from shoal.model.backup_rounds import Changes, Cursor, FolderFacts
 from shoal.model.encoding.names import check_stream_id
 from shoal.model.event_json import LazyValue
 from shoal.model.machine.feature_levels import LevelStatus
+from shoal.model.stored_pages import STORED
 from shoal.model.time.shared_time import BoardTime
 from shoal.observe.metrics import HANDLER_ID, Metric, Metrics, merged
 from shoal.observe.recent_log import RecentLog
@@ -623,6 +624,8 @@ class Call:
         """Encode `value` in the negotiated media type."""
         if self.media == JSON:
             return _encode_json(value)
+        if self.media == STORED:
+            return msgspec.msgpack.encode(value)
         import cbor2
 
         plain = msgspec.to_builtins(value, builtin_types=(bytes, Decimal, LazyValue))

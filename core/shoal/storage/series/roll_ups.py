@@ -99,7 +99,7 @@ def streams(connection: apsw.Connection, pending: PendingRollUps, prefix: str = 
 def with_roll_ups(connection: apsw.Connection, pending: PendingRollUps, stream_ids: list[str]) -> set[str]:
     """Return those of the streams that have roll-ups."""
     found = {name for name in stream_ids if name in pending and any(rows(connection, pending, name))}
-    if has_roll_ups(connection):
+    if has_roll_ups(connection) and connection.execute("SELECT 1 FROM rolled_up LIMIT 1").get:
         sql = (
             "SELECT s.name FROM json_each(?) j CROSS JOIN stream s ON s.name = j.value "  # noqa: S608 - a constant
             f"CROSS JOIN rolled_up e ON e.stream = s.id AND e.life = {LIFE}"

@@ -53,7 +53,7 @@ async def read_forward(
         page, full = take(stored + in_tail[: count - len(stored)], page_bytes)
         reached = page[-1][POSITION] if full or len(page) >= count else head
     rows = _still_readable(memory, page, deletes)
-    return EventsPage([Event.of_row(row) for row in rows], head, max(reached, after))
+    return EventsPage(Event.list_of(rows), head, max(reached, after))
 
 
 async def read_page(
@@ -101,7 +101,7 @@ async def read_backward(
         stored, reached = await context.reader.run(context.queries.event_rows, selection, bounds)
         page = page + readable(stored)
     rows = _still_readable(memory, page, deletes)
-    return EventsPage([Event.of_row(row) for row in rows], head, reached)
+    return EventsPage(Event.list_of(rows), head, reached)
 
 
 def _still_readable(memory: StoreMemory, rows: list[Row], deletes: int) -> list[Row]:

@@ -166,9 +166,7 @@ async def read_page_within(
         return rows, next_version
 
     head, (rows, next_version) = await _at_one_moment(context, stream_id, start, read, backward=backward)
-    return StreamPage(
-        stream_id, head.version, [Event.of_row(row) for row in rows], next_version, head.begins_at
-    )
+    return StreamPage(stream_id, head.version, Event.list_of(rows), next_version, head.begins_at)
 
 
 async def read_payloads(
@@ -259,6 +257,4 @@ def _stream_page(stream_id: str, head: Head, rows: list[Row], low: int, *, backw
         next_version = last_read - 1 if backward else last_read + 1
         if not (low <= next_version <= head.version):
             next_version = None
-    return StreamPage(
-        stream_id, head.version, [Event.of_row(row) for row in rows], next_version, head.begins_at
-    )
+    return StreamPage(stream_id, head.version, Event.list_of(rows), next_version, head.begins_at)

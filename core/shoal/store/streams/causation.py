@@ -164,7 +164,7 @@ class LocalCausation(Causation):
         related = lookups.related(relation.key, relation.value, low, high)
         found = iter(merge(related, lookups.placeholders(low, high, count + 1), key=itemgetter(POSITION)))
         rows, _ = take(islice(found, count), self._limits.page_bytes)
-        return [Event.of_row(row) for row in rows], None if next(found, None) is None else rows[-1][POSITION]
+        return Event.list_of(rows), None if next(found, None) is None else rows[-1][POSITION]
 
     async def _read(self, read: Callable[[Lookups], T]) -> T:
         """Run `read` on a reader thread. Raises Timeout and TooBusy."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Iterable, Iterator
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 from tempfile import SpooledTemporaryFile
 from typing import Any, BinaryIO, Final, Literal, cast
 from zlib import crc32
@@ -45,6 +45,7 @@ MOST_CUT_SHORT: Final = 1_000
 _COPY_MEMORY_BYTES: Final = 4 * 1024 * 1024
 _PIECE_BYTES: Final = 256 * 1024
 _CHECK: Final = b',"check":"%08x"}'
+_LINES_AT_ONCE: Final = 100
 _LINE_END: Final = _CHECK + b"\n"
 _CHECK_BYTES: Final = len(_CHECK % 0)
 _OWN_LINE: Final = b'{"shoal":'
@@ -184,17 +185,14 @@ class Writer:
         self._is_recreated = False
         """Whether the next event's line must say that its stream was recreated."""
 
-    def encode(self, items: Iterable[Event | event_json.SentEvent | Beginning]) -> bytes:
+    def encode(self, items: Iterable[Event | Beginning]) -> bytes:
         """Return the next part of the file. Raises InvalidRequest if an item is too large for a line."""
         return self._part(self._lines(items))
 
-    def _lines(self, items: Iterable[Event | event_json.SentEvent | Beginning]) -> Iterator[object]:
+    def _lines(self, items: Iterable[Event | Beginning]) -> Iterator[object]:
         """Yield the fields of each line. An event has those of an HTTP response, but always with `clock_time`."""
-        shown: event_json.RecordedEvent
         for item in items:
-            if isinstance(item, event_json.SentEvent):
-                shown = item
-            elif isinstance(item, Event):
+            if isinstance(item, Event):
                 shown = event_json.event_as(event_json.RecordedEvent, item, JSON, timed=True)
             elif item.recreated:
                 self._is_recreated = True
@@ -213,22 +211,30 @@ class Writer:
 
     def _part(self, lines: Iterable[object]) -> bytes:
         """Encode the lines, add their checksums, and compress them."""
+        waiting = chain(self._header, lines)
+        self._header = []
+        # The copies of a few lines stay in the processor's cache, and need no fresh pages from the kernel.
+        runs = iter(lambda: [*islice(waiting, _LINES_AT_ONCE)], [])
+        return self.compressed(b"".join(map(self._checked, runs)))
+
+    def _checked(self, lines: list[object]) -> bytes:
+        # JSON has line breaks only between tokens, where a space means the same. It has no zero byte, so that marks
+        # the ends of the lines. Their closing braces are left off, and `_LINE_END` puts them back after `check`.
+        text = b"\0".join([*map(_encode, lines), b""])
+        *of_lines, _ = text.replace(b"\n", b" ").replace(b"\r", b" ").split(b"}\0")
+        del text
+        if max(map(len, of_lines), default=0) + _CHECK_BYTES > LINE_BYTES:
+            raise InvalidRequest(
+                f"an event or snapshot exceeds the {LINE_BYTES:,} bytes that a line of an export may have: "
+                "use `shoal backup` instead"
+            )
         pieces: list[bytes] = []
         check = self._check
-        for text in map(_encode, chain(self._header, lines)):
-            # The closing brace is left off, and `_LINE_END` puts it back after the field `check`. JSON has line breaks
-            # only between tokens, where a space means the same.
-            fields = text[:-1].replace(b"\n", b" ").replace(b"\r", b" ")
-            if len(fields) + _CHECK_BYTES > LINE_BYTES:
-                raise InvalidRequest(
-                    f"an event or snapshot exceeds the {LINE_BYTES:,} bytes that a line of an export may have: "
-                    "use `shoal backup` instead"
-                )
+        for fields in of_lines:
             check = crc32(fields, check)
             pieces += fields, _LINE_END % check
-        self._header = []
         self._check = check
-        return self.compressed(b"".join(pieces))
+        return b"".join(pieces)
 
     def compressed(self, part: bytes) -> bytes:
         """Return whole lines in the file's compression. Raises InvalidRequest if its library is missing."""

@@ -10,9 +10,9 @@ retention or scavenging has removed events from under it, it fails with Unavaila
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import UNSET, UnsetType, json
 from msgspec.structs import replace
@@ -26,7 +26,6 @@ from shoal.errors import (
     Unavailable,
 )
 from shoal.model.encoding.names import SYSTEM_PREFIX
-from shoal.model.event_json import SentEvent
 from shoal.model.lost import LOST_TYPE
 from shoal.model.reads.query import scope_of
 from shoal.model.time.timestamps import parse_timestamp
@@ -55,10 +54,6 @@ from shoal.types import (
 PAGE: Final = 3_000
 """The most events or streams in one read. A request costs about as much as 200 events."""
 
-E = TypeVar("E", bound=Event | SentEvent)
-_Read = Callable[[EventFilter, int, int, Consistency | None, str | None], Awaitable[tuple[Sequence[E], int]]]
-"""Takes a selection, `after`, a count, a consistency and a history. Returns a page's events and its `next`."""
-
 
 class Export:
     """One export of the events that `selection` selects, from those that were stored `after` a position.
@@ -68,13 +63,20 @@ class Export:
     """
 
     def __init__(
-        self, store: Store, selection: EventFilter, consistency: Consistency | None = None, *, after: int = 0
+        self,
+        store: Store,
+        selection: EventFilter,
+        consistency: Consistency | None = None,
+        *,
+        after: int = 0,
+        page_events: int | None = None,
     ) -> None:
         if (selection.stream_pattern or "").startswith(SYSTEM_PREFIX):
             raise InvalidRequest(
                 "system streams (`$...`) belong to their store and are not exported: read them with `shoal query`",
                 pointer="stream_pattern",
             )
+        self._count = page_events or PAGE
         self.position = after
         """The position up to which the store has been read."""
         self.head = 0
@@ -189,30 +191,13 @@ class Export:
             if not granted or any(matches(each.stream_id) for matches in granted)
         ], page.next
 
-    def pages(self, most: int = PAGE) -> AsyncGenerator[list[Event | Beginning], None]:
-        """Yield the items to export, one page of up to `most` events at a time.
+    async def pages(self) -> AsyncGenerator[list[Event | Beginning], None]:
+        """Yield the items to export, one page at a time.
 
         Raises Unavailable if retention or scavenging has removed the rest of a stream that was partly exported.
         """
-        return self.pages_from(self._read_events, most)
-
-    async def _read_events(
-        self,
-        selection: EventFilter,
-        after: int,
-        count: int,
-        consistency: Consistency | None,
-        history: str | None,
-    ) -> tuple[Sequence[Event], int]:
-        page = await self._store.streams.read_events(
-            selection, after, count, consistency=consistency, history=history
-        )
-        return page.events, page.next
-
-    async def pages_from(self, read: _Read[E], most: int = PAGE) -> AsyncGenerator[list[E | Beginning], None]:
-        """Like `pages`, but with the events in the form in which `read` gives them."""
         while self.position < self.head:
-            async with aclosing(self._next_page(read, min(most, PAGE))) as parts:
+            async with aclosing(self._next_page()) as parts:
                 async for items in parts:
                     yield items
                     del items  # Otherwise the events would stay in memory while the next page is read.
@@ -222,14 +207,18 @@ class Export:
             self.removed_meanwhile, _ = await self._removed_names(self.removed)
             self.lacks_names = self.removed_meanwhile is None
 
-    async def _next_page(self, read: _Read[E], count: int) -> AsyncGenerator[list[E | Beginning], None]:
+    async def _next_page(self) -> AsyncGenerator[list[Event | Beginning], None]:
         # Check the events' hashes, so that an event which damage has altered is not exported as sound.
         with copying():
-            page, following = await read(
-                self._selection, self.position, count, self._consistency, self._history
+            page = await self._store.streams.read_events(
+                self._selection,
+                self.position,
+                self._count,
+                consistency=self._consistency,
+                history=self._history,
             )
-        events, doubtful = self._exported(page)
-        items: list[E | Beginning] = []
+        events, doubtful = self._exported(page.events)
+        items: list[Event | Beginning] = []
         done = 0
         while doubtful:
             if items:  # Their snapshots may be large, so they are passed on before more are fetched.
@@ -243,17 +232,16 @@ class Export:
                 items.append(events[at])
                 done = at + 1
             del doubtful[: len(starts)]
-        self.position = min(following, self.head)
+        self.position = min(page.next, self.head)
         yield [*items, *events[done:]]
 
-    def _exported(self, page: Sequence[E]) -> tuple[list[E], list[int]]:
+    def _exported(self, page: Sequence[Event]) -> tuple[list[Event], list[int]]:
         """Return the events to export, and the indexes of those that may be the first after removed ones."""
         events = [
             event
             for event in page
             # A lost event of a system stream could have been in any of the exported streams.
-            if event.position <= self.head
-            and (not event.stream_id.startswith(SYSTEM_PREFIX) or event.lost is True)
+            if event.position <= self.head and (not event.stream_id.startswith(SYSTEM_PREFIX) or event.lost)
         ]
         # The packed record is slow, so it is used once for each stream of the page. `swap` records the version that
         # the stream reaches here, and returns the previous one, or None if it knows none.
@@ -276,13 +264,13 @@ class Export:
                 raise _removed(stream_id)
         return events, doubtful
 
-    def _as_first(self, event: Event | SentEvent) -> FirstEvent:
+    def _as_first(self, event: Event) -> FirstEvent:
         # A filtered export may omit the stream's later events, so the exported snapshot must not cover those events.
         return FirstEvent(
             event.stream_id, event.version, self.head if self._whole_streams else event.position
         )
 
-    def _beginning(self, event: Event | SentEvent, start: Start) -> list[Beginning]:
+    def _beginning(self, event: Event, start: Start) -> list[Beginning]:
         """Return a `Beginning` if all events before `event` were removed from its stream, and otherwise nothing."""
         if start.recreated and start.begins_at is None:
             return [Beginning(event.stream_id, event.version, recreated=True)]

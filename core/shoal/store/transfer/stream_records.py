@@ -7,11 +7,11 @@ import weakref
 import zlib
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Sequence
-from hashlib import blake2b
 from tempfile import SpooledTemporaryFile
 from typing import Final
 
 from msgspec import msgpack
+from xxhash import xxh3_64_digest
 
 from shoal.types import StreamInfo
 
@@ -53,7 +53,7 @@ class LastVersions:
         return self._count < STREAMS_REMEMBERED and self.swap(stream_id, 0) is None
 
     def _find(self, stream_id: str) -> tuple[bytearray, bytes, slice | None]:
-        key = blake2b(stream_id.encode(), digest_size=_KEY_BYTES).digest()
+        key = xxh3_64_digest(stream_id.encode())
         bucket = self._buckets[hash(stream_id) % _BUCKETS]
         at = bucket.find(key)
         return bucket, key, None if at < 0 else slice(at + _KEY_BYTES, at + _KEY_BYTES + _VERSION_BYTES)

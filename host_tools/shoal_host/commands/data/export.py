@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import Callable
 from contextlib import AbstractContextManager, aclosing, closing
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import BinaryIO, Final, NamedTuple, TypeVar
+from typing import BinaryIO, Final, NamedTuple
 
 import click
 from click.core import ParameterSource
@@ -18,8 +18,6 @@ from shoal.base.extras import install_command
 from shoal.base.futures import cancel_and_wait
 from shoal.base.portable.machine import require_posix
 from shoal.base.text import counted
-from shoal.client.remote import RemoteStore
-from shoal.model.event_json import SentEvent
 from shoal.store.transfer.export_file import SUFFIXES, Beginning, Compression, DeletedStreams, Header, Writer
 from shoal.store.transfer.exporting import Export
 from shoal.types import MAX_VERSION, Event, EventFilter
@@ -36,8 +34,6 @@ from shoal_host.terminal.exits import USAGE, Failure, one_line
 from shoal_host.terminal.output import note, print_json
 from shoal_host.terminal.progress import ProgressBar
 from shoal_host.terminal.signals import run_until_signalled
-
-T = TypeVar("T")
 
 _SUFFIXES: Final = (*SUFFIXES, ".csv", ".parquet")
 _WITHOUT_NAMES: Final = (
@@ -253,10 +249,7 @@ async def _write_lines(
     async with source.open() as (store, omissions):
         job = Export(store, selection, after=after)
         writer = Writer(source.header(await _start(job)), compression)
-        # A node sends events as the file has them, so they need not be converted.
-        pages: AsyncGenerator[Sequence[Event | SentEvent | Beginning], None]
-        pages = job.pages_from(store._page_as_sent) if isinstance(store, RemoteStore) else job.pages()  # noqa: SLF001 - only for exports
-        await _read(job, pages, lambda items: file.write(writer.encode(items)))
+        await _read(job, lambda items: file.write(writer.encode(items)))
         await asyncio.to_thread(file.write, writer.end(job.deleted, job.removed_meanwhile, job.cut_short))
         notes = _left_out(job) + await omissions(selection.stream_pattern, job.snapshots)
         if job.lacks_names:
@@ -268,9 +261,7 @@ async def _fill_table(source: Source, selection: EventFilter, after: int, table:
     async with source.open() as (store, omissions):
         job = Export(store, selection, after=after)
         await _start(job)
-        await _read(
-            job, job.pages(), lambda items: table.take(item for item in items if isinstance(item, Event))
-        )
+        await _read(job, lambda items: table.take(item for item in items if isinstance(item, Event)))
         notes = _left_out(job) + await omissions(selection.stream_pattern, 0)
         return _Written(table.size, notes, job.deleted, source.backup_fields)
 
@@ -288,11 +279,9 @@ async def _start(job: Export) -> Header:
         return await job.start(work.advance)
 
 
-async def _read(
-    job: Export, pages: AsyncGenerator[Sequence[T], None], take: Callable[[Sequence[T]], object]
-) -> None:
+async def _read(job: Export, take: Callable[[list[Event | Beginning]], object]) -> None:
     with ProgressBar("exporting", total=job.head) as work:
-        async with aclosing(pages):
+        async with aclosing(job.pages()) as pages:
             items = await anext(pages, None)
             while items is not None:
                 # Request the next page first, so that the node reads it while this page is written.

@@ -15,7 +15,7 @@ from typing import Any, Final, Self, cast
 import click
 
 from shoal.errors import BeginningRemoved, StreamNotFound
-from shoal.model.event_json import event_fields
+from shoal.model.event_json import printed
 from shoal.store.api import Store
 from shoal.store.common.tails import BatchedTail
 from shoal.types import MAX_VERSION, CaughtUp, Event, EventFilter
@@ -86,7 +86,7 @@ class EventOutput:
         for first in range(0, len(events), _PER_WRITE):
             some = events[first : first + _PER_WRITE]
             if self._as_json:
-                self._json.add(map(event_fields, some))
+                self._json.add(map(printed, some))
             else:
                 print_events(some)
 
@@ -133,7 +133,7 @@ def print_live(
         left = count or MAX_VERSION
         async for events in batches(store):
             if as_json:
-                click.echo(json_lines(map(event_fields, events[:left])), nl=False)
+                click.echo(json_lines(map(printed, events[:left])), nl=False)
             else:
                 print_events(events[:left])
             left -= len(events)

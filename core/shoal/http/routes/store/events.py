@@ -28,10 +28,11 @@ from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.model import event_json
 from shoal.model.encoding.names import check_event_id
 from shoal.model.reads.query import check_filter, check_query, scoped, without_board_readings
+from shoal.model.stored_pages import STORED
 from shoal.store.common.copying import COPYING
 from shoal.types import Direction, EventFilter, Limits, Query, QueryItem
 
-_READ_MEDIA: Final = (*negotiation.PLAIN, negotiation.SSE)
+_READ_MEDIA: Final = (*negotiation.PLAIN, negotiation.SSE, STORED)
 
 
 class EventsRead(ReadQuery, frozen=True, kw_only=True):
@@ -175,7 +176,7 @@ def _check(selection: EventFilter, limits: Limits) -> None:
     "/query",
     "read",
     "Read the events that match a query",
-    Response("A page of events", responses.AllEvents),
+    Response("A page of events", responses.AllEvents, (*negotiation.PLAIN, STORED)),
     Body(SentQuery),
     problems=(BodyTooLarge,),
     headers=(removals.HEADER,),

@@ -196,7 +196,7 @@ async def _send(call: Call, query: ExportQuery) -> web.StreamResponse:
     call.reads.page_bytes = STREAMED_PAGE_BYTES
     # `confined` limits the selection to the token's streams. The consistency is "local", because the server has already
     # waited for the one that the request asks for.
-    source = Export(call.store, confined(call, selection), "local")
+    source = Export(call.store, confined(call, selection), "local", page_events=_PAGE)
     accepted = next(suffix for suffix, media in _MEDIA.items() if media == call.media)
     suffix = query.format or accepted
     name = f"{call.store.name}.{suffix}"
@@ -238,7 +238,7 @@ async def _send_pages(call: Call, response: web.StreamResponse, source: Export, 
     # reserves the memory itself, and twice the usual amount, because the lines are copied twice. None means that the
     # number of rows is not known.
     needed_bytes = 2 * call.reads.needed_bytes(STREAMED_PAGE_BYTES, None)
-    async with aclosing(source.pages(_PAGE)) as pages:
+    async with aclosing(source.pages()) as pages:
         while True:
             await share.grow(needed_bytes, patient=True)
             if (items := await anext(pages, None)) is None:

@@ -41,9 +41,10 @@ from shoal.http.protocol.routing import Response, RouteTable
 from shoal.http.routes.store.scavenging import HIDDEN
 from shoal.http.routes.store.subscriptions import own_names
 from shoal.model import event_json
+from shoal.model.stored_pages import STORED
 from shoal.types import CBOR, JSON, MAX_VERSION, Direction, EventFilter, StreamInfo, StreamPage, StreamsPage
 
-_READ_MEDIA: Final = (*negotiation.PLAIN, negotiation.NDJSON, negotiation.SSE)
+_READ_MEDIA: Final = (*negotiation.PLAIN, negotiation.NDJSON, negotiation.SSE, STORED)
 _MISSING: Final = (StreamNotFound, StreamTombstoned)
 _CONDITIONS: Final = (preconditions.MATCH, preconditions.NONE_MATCH)
 _NOT_MODIFIED: Final = Response(
