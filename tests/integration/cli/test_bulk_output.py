@@ -17,11 +17,17 @@ import pytest
 import pytest_asyncio
 from aiohttp import request
 from click.testing import CliRunner
-from msgspec import Raw
+from msgspec import Raw, msgpack
+from msgspec.structs import replace
 
 from shoal import ANY_VERSION, NewEvent, connect
+from shoal.client import wire
+from shoal.client.http_messages import Response
+from shoal.errors import InternalError
 from shoal.model.event_json import ReadEvent
+from shoal.model.stored_pages import STORED, as_stored
 from shoal.store.transfer.stream_records import LastVersions
+from shoal.types import Event, EventFilter, Query, QueryItem
 from shoal_host.group import main
 from tests.support.fixtures.http_node import HttpNode
 
@@ -98,14 +104,13 @@ def counted(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str) -> list[None
     return calls
 
 
-async def test_an_export_passes_on_what_the_node_has_sent(
+async def test_an_export_parses_no_event_and_equals_that_of_the_node(
     board: Board, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     converted = counted(monkeypatch, ReadEvent, "event")
     looked_up = counted(monkeypatch, LastVersions, "swap")
     await board.shoal("export", tmp_path / "all.jsonl")
-    # The one event is from the read that finds the head.
-    assert (len(converted), len(looked_up)) == (1, 1)
+    assert (len(converted), len(looked_up)) == (0, 1)
     content = (tmp_path / "all.jsonl").read_bytes()
     assert_unchanged([written(line.decode()) for line in content.splitlines()[1:-1]])
     async with request("GET", f"{board.url}/v1/stores/{board.name}/export") as response:
@@ -130,6 +135,37 @@ async def test_events_are_printed_harmlessly_and_in_few_writes(
         assert_unchanged([*map(written, lines)])
     else:
         assert_unchanged(written(*lines)["events"])
+
+
+async def test_a_page_has_the_same_events_in_its_stored_form_as_in_json(board: Board) -> None:
+    """The second read of a stream travels on the read channel."""
+    async with connect(board.url, store=board.name) as store:
+        from_json = [await store.streams.read_event("s", version) for version in range(len(ODD))]
+        pages = [await store.streams.read_page("s", 0, len(ODD)) for _ in range(20)]
+        for selection in (EventFilter(), EventFilter(query=Query((QueryItem(("t",)),)))):
+            pages.append(await store.streams.read_events(selection, 0, len(ODD)))
+    for page in pages:
+        assert page.events == from_json
+        assert [each.to_dict() for each in page.events] == [each.to_dict() for each in from_json]
+        assert type(page.events[0].id_raw) is bytes
+
+
+async def test_a_page_in_json_is_still_understood(board: Board, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A proxy may replace the header `Accept`."""
+    stored = await board.shoal("read", "s", "--json")
+    monkeypatch.setattr("shoal.client.http_request.STORED", "application/unknown")
+    converted = counted(monkeypatch, ReadEvent, "event")
+    assert await board.shoal("read", "s", "--json") == stored
+    assert len(converted) == MANY
+
+
+@pytest.mark.parametrize("field", ["data_raw", "metadata_raw", "tags_raw"])
+@pytest.mark.parametrize("damaged", [b'{"a":', b"1,2", b'"\0"'])
+async def test_damaged_json_in_a_stored_page_is_an_error(field: str, damaged: bytes) -> None:
+    event = replace(Event("s", 0, 1, "id", "t", 0, b"1"), **{field: damaged})
+    body = msgpack.encode({"events": as_stored([event]), "head": 1, "next": 1})
+    with pytest.raises(InternalError):
+        wire.page(Response(200, {"Content-Type": STORED}, body), wire.AllEvents)
 
 
 async def test_a_tail_stops_within_a_batch(board: Board) -> None:

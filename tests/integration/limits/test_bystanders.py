@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 from msgspec.structs import replace
 
-from shoal.errors import BeginningRemoved, EventsNeeded, ShuttingDown, StreamTombstoned
+from shoal.errors import BeginningRemoved, ShuttingDown, StreamTombstoned
 from shoal.model.delivery import selectors
 from shoal.model.delivery.losses import Loss
 from shoal.model.reads.query import scoped
@@ -183,10 +183,10 @@ async def test_a_removal_asks_nothing_for_subscriptions_of_other_events(store, m
         costs.append(await cost(f"second-{batch}"))
     assert costs[0] == costs[1]
     await append(store, "needed", "other", ["shop", "user:17"], count=2)
-    with pytest.raises(EventsNeeded) as refusal:
-        await store.streams.delete("needed")
-    assert refusal.value.facts["subscriptions"] == ["tag-17"]
     assert (await cut(store, "needed")).events == 0
+    await store.streams.delete("needed", force=True)
+    [record] = await store.streams.read("$retention")
+    assert Loss.decode(record.data_raw).subscription == "tag-17"
 
 
 async def test_a_sleeping_tail_learns_of_the_gap_that_an_import_brings(store):

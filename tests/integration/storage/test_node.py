@@ -312,7 +312,7 @@ async def test_a_stream_tail_from_the_current_position_reads_only_new_events(tmp
             pages.append(len(page.events))
             return page
 
-        monkeypatch.setattr(stream_reads, "read_page", counted)
+        monkeypatch.setattr("shoal.store.reads.tail_pages.read_page", counted)
         tail = store.streams.tail(EventFilter(), None, "s")
         assert await anext(tail) == CaughtUp(30)
         following = asyncio.ensure_future(anext(tail))

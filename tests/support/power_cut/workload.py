@@ -89,7 +89,7 @@ class Workload:
     async def run(self, store: Store, rounds: int) -> None:
         """Runs some rounds, and checks every response against the model."""
         # The model has one state for each request, and the record of a loss would be a second write.
-        store.streams.losses._counts = lambda *_: {}
+        store.streams.losses._coalesce = lambda _: []
         follow_up = store.streams.on_hard_delete
 
         # The model needs the order of the log, and a later command may respond before a hard delete has finished.
