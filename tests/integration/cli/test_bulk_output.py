@@ -142,8 +142,8 @@ async def test_a_page_has_the_same_events_in_its_stored_form_as_in_json(board: B
     async with connect(board.url, store=board.name) as store:
         from_json = [await store.streams.read_event("s", version) for version in range(len(ODD))]
         pages = [await store.streams.read_page("s", 0, len(ODD)) for _ in range(20)]
-        for selection in (EventFilter(), EventFilter(query=Query((QueryItem(("t",)),)))):
-            pages.append(await store.streams.read_events(selection, 0, len(ODD)))
+        selections = EventFilter(), EventFilter(query=Query((QueryItem(("t",)),)))
+        pages += [await store.streams.read_events(each, 0, len(ODD)) for each in selections]
     for page in pages:
         assert page.events == from_json
         assert [each.to_dict() for each in page.events] == [each.to_dict() for each in from_json]

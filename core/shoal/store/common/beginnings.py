@@ -30,8 +30,9 @@ class FirstEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Start(NamedTuple):
     """Where a shortened stream begins. If that is at the `FirstEvent`, a `snapshot` may cover the removed events.
 
-    `recreated` says that the stream was deleted, and began again with the `FirstEvent`. `returned_through` is the last
-    position at which an undone delete has brought events back to the stream, or 0.
+    `recreated` says that the stream was deleted, and began again with the `FirstEvent`. For version 0, it says that
+    the stream exists and was never deleted. `returned_through` is the last position at which an undone delete has
+    brought events back to the stream, or 0.
     """
 
     begins_at: int | None = None

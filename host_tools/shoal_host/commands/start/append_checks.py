@@ -31,10 +31,11 @@ from shoal.errors import (
 )
 from shoal.model.time.timestamps import parse_timestamp
 from shoal.store.api import Store, Streams
+from shoal.store.transfer.stream_probes import GROUP_STREAMS, REFUSALS
 from shoal.store.transfer.together import CALLS_AT_ONCE, together
 from shoal.types import MAX_VERSION, Event, NewEvent, StreamPage, timestamp
 from shoal_host.commands.events.history_checks import ImportCheck, SizeLimits
-from shoal_host.commands.start.append_probes import GROUP_STREAMS, REFUSALS, Survey, are_unknown, may_exist
+from shoal_host.commands.start.append_probes import Survey, are_unknown, may_exist
 from shoal_host.commands.start.appender import Appender
 from shoal_host.event_files.event_ids import Chain, FormerIds
 from shoal_host.event_files.records import Record, StreamRecords

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 from shoal.errors import InvalidRequest, ShoalError
 from shoal.model.encoding.names import check_event_type
 from shoal.model.time.timestamps import occurred
+from shoal.store.transfer.stream_probes import are_new
 from shoal.types import Limits
 from shoal_host.arguments.options import Target, with_store
 from shoal_host.commands.start.append_checks import (
@@ -29,7 +30,7 @@ from shoal_host.commands.start.append_checks import (
     repeat_warnings,
     reread_warnings,
 )
-from shoal_host.commands.start.append_probes import Survey, are_new
+from shoal_host.commands.start.append_probes import Survey
 from shoal_host.commands.start.append_source import Source
 from shoal_host.event_files.deciding_cells import decide_decimal, decide_order, doubts_of_order
 from shoal_host.event_files.json_times import time_texts

@@ -1,7 +1,6 @@
 """Asks a node about many streams at once, so that the requests of an import follow its rows and not its streams.
 
-A *probe* is an append with an impossible version. It stores nothing, and its refusal answers a question. Unlike a read,
-it also finds the ids of removed events, and needs no token that may read.
+`shoal.store.transfer.stream_probes` says what a *probe* is.
 """
 
 from __future__ import annotations
@@ -12,29 +11,14 @@ from typing import Final, Literal, cast
 
 from shoal.errors import (
     BodyTooLarge,
-    EventDeleted,
-    EventIdReused,
-    Forbidden,
-    InvalidRequest,
-    StreamTombstoned,
     WrongExpectedVersion,
 )
-from shoal.store.api import Store, Streams
-from shoal.types import MAX_VERSION, NO_STREAM, Limits, NewEvent, StreamPage, StreamWrite
+from shoal.store.api import Streams
+from shoal.store.transfer.stream_probes import REFUSALS
+from shoal.types import MAX_VERSION, NewEvent, StreamPage, StreamWrite
 from shoal_host.event_files.event_ids import is_chained
 from shoal_host.event_files.spool import Scratch
 
-GROUP_STREAMS: Final = Limits().writes_per_append
-"""The most streams that share a request."""
-REFUSALS: Final = (
-    WrongExpectedVersion,
-    EventDeleted,
-    EventIdReused,
-    InvalidRequest,
-    Forbidden,
-    StreamTombstoned,
-)
-"""The errors by which a node refuses an append for its content or its streams."""
 _LISTED_FOR_EACH: Final = 4
 """A listing has at most this many streams for each that is asked about, however many the store has between them."""
 
@@ -80,25 +64,6 @@ async def may_exist(streams: Streams, stream_ids: Sequence[str]) -> list[str]:
     page = await streams.list_page(prefix, None, after, _LISTED_FOR_EACH * len(stream_ids))
     listed = {each.stream_id for each in page.streams}
     return [each for each in stream_ids if each in listed or (page.next is not None and each > page.next)]
-
-
-async def are_new(stream_ids: Sequence[str], store: Store) -> bool:
-    """Return whether none of the streams exists."""
-    # The node names the first stream that has another version than expected, and the last one always has.
-    versions = [*[NO_STREAM] * (len(stream_ids) - 1), MAX_VERSION]
-    probe = [NewEvent("probe", None)]
-    try:
-        await store.streams.append_many(
-            [StreamWrite(*each, probe) for each in zip(stream_ids, versions, strict=True)]
-        )
-    except WrongExpectedVersion as error:
-        return error.actual == NO_STREAM
-    except BodyTooLarge:  # this node allows fewer streams in an append
-        if half := len(stream_ids) // 2:
-            return await are_new(stream_ids[:half], store) and await are_new(stream_ids[half:], store)
-    except REFUSALS:  # the import reports those
-        pass
-    return False
 
 
 async def are_unknown(streams: Streams, events: Mapping[str, Iterable[NewEvent]]) -> bool:
