@@ -25,7 +25,7 @@ _FIELDS: Final = (
     *("data_raw", "content_type", "metadata_raw", "metadata_type", "tags_raw", "clock_raw"),
 )
 _values: Final = attrgetter(*_FIELDS)
-_split: Final = msgspec.json.Decoder(list[msgspec.Raw]).decode
+_skip: Final = msgspec.json.Decoder(msgspec.Raw).decode
 
 
 def as_stored(events: Sequence[Event]) -> list[Any]:
@@ -45,8 +45,10 @@ def events_of(stored: Sequence[StoredEvent]) -> list[Event]:
 
 def check_json(events: Sequence[Event]) -> None:
     """Raise msgspec.MsgspecError if damage has left invalid JSON in an event, as the decoder of a JSON page would."""
-    texts = [each.data_raw for each in events if each.content_type is None]
-    texts += [each.metadata_raw for each in events if each.metadata_raw and each.metadata_type is None]
-    texts += [each.tags_raw for each in events if each.tags_raw]
-    if len(_split(b"[%b]" % b",".join(texts))) != len(texts):
-        raise msgspec.DecodeError("a payload is not one JSON value")
+    for each in events:
+        if each.content_type is None:
+            _skip(each.data_raw)
+        if each.metadata_raw is not None and each.metadata_type is None:
+            _skip(each.metadata_raw)
+        if each.tags_raw is not None:
+            _skip(each.tags_raw)
