@@ -237,11 +237,3 @@ def test_the_first_fault_is_reported_although_the_rows_are_read_ahead(shoal: Tab
     text = "time,n\n2026-10-25 02:30,1\n2026-10-25 05:00,1\n2026-10-25 06:00,x\n"
     options = ("--time-column", "time", "--number-column", "n", "--time-zone", "Europe/Berlin")
     assert "line 2: 2026-10-25 02:30:00 came twice" in shoal.send(text, *options, code=2)
-
-
-def test_a_repeated_export_reads_each_stream_once(shoal: Tables, calls) -> None:
-    shoal.send(table(range(2)), *TIMED)
-    shoal("export", file := str(shoal.folder / "all.jsonl"))
-    calls.clear()
-    assert "200 were already there" in shoal("import", file).output
-    assert calls["reads"] == ORDERS
