@@ -191,7 +191,7 @@ def test_append_reads_the_data_of_events_from_standard_input() -> None:
         "none",
         "--json",
         store=store,
-        stdin=lines,
+        stdin=Pipe(lines.encode()),
     )
     assert json.loads(result.stdout)["events"] == 6
     assert [[event.data["n"] for event in events] for _, _, events in store.appends] == [

@@ -14,6 +14,7 @@ from __future__ import annotations
 import json
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from itertools import islice
 from typing import Final
 
 import apsw
@@ -23,7 +24,7 @@ from shoal.model.time.timestamps import Span
 from shoal.storage.extents import no_payloads, reads
 from shoal.storage.filters import glob, happened_at, literal_start
 from shoal.storage.tables.sizes_db import BLOCK, Sizes
-from shoal.storage.tables.time_index import CLOCK_US, SCAN_POSITIONS, candidate_ranges
+from shoal.storage.tables.time_index import CLOCK_US, SCAN_POSITIONS, PositionRange, candidate_ranges
 from shoal.store.common.ports import NearLimit
 from shoal.types import LOST_MARK, RetentionPolicy, StreamInfo
 
@@ -154,33 +155,41 @@ def may_have_snapshot(connection: apsw.Connection, stream_id: str) -> bool:
 
 @reads(no_payloads)
 def last_beyond(
-    connection: apsw.Connection,
-    policy: RetentionPolicy,
-    before_us: int | None,
-    beyond: Sequence[str],
-    most: int,
+    connection: apsw.Connection, policy: RetentionPolicy, before_us: int | None, most: int
 ) -> list[str]:
     """Return the streams whose last event alone is too old or too large. Only the `most` oldest are examined.
 
-    They are chosen among ten times as many names. A stream with more than one event must be among those that the
-    caller has found to be `beyond` a limit, so that the events of the others need not be read.
+    They are chosen among ten times as many names.
     """
     if before_us is None and policy.max_bytes is None:
         return []
+    # The time index and the sizes of the streams rule out most events, whose rows are then not read. The newest
+    # positions are always candidates, because the time index lacks them, so two ranges are needed.
+    last = connection.execute("SELECT max(position) FROM event").get or 0
+    old = (
+        ()
+        if before_us is None
+        else candidate_ranges(connection, Span(until_us=before_us - 1), 1, last, backward=True)
+    )
+    newest, earlier, *_ = *islice(old, 2), PositionRange(0, 0), PositionRange(0, 0)
     sql = f"""
         SELECT s.name FROM (
             SELECT id FROM (SELECT id FROM stream WHERE name >= :start AND name < :start || x'ff' LIMIT 10 * :most)
             ORDER BY id LIMIT :most
         ) oldest CROSS JOIN stream s ON s.id = oldest.id
-        CROSS JOIN event e ON e.stream = s.id AND e.version = s.version
+        CROSS JOIN event e ON e.position = (
+            SELECT position FROM event WHERE stream = s.id AND version = s.version
+                AND (position <= :earlier OR position BETWEEN :low AND :high OR (:bytes NOT NULL AND {_MAY_BE_LARGE}))
+        )
         WHERE s.version >= s.visible_from AND {MATCHES_PATTERN}
-            AND (s.version = s.visible_from OR s.name IN (SELECT value FROM json_each(:beyond)))
             AND ({happened_at(connection)} < :before OR octet_length(e.data) > :bytes)
     """  # noqa: S608 - constants
     given = {
         "start": literal_start(policy.pattern),
         "most": most,
-        "beyond": json.dumps(beyond),
+        "low": newest.low,
+        "high": newest.high,
+        "earlier": earlier.high,
         "before": before_us,
         "bytes": policy.max_bytes,
     }

@@ -457,14 +457,9 @@ class Queries(Protocol):
         """Return whether any snapshot has the stream's id."""
 
     def last_beyond(
-        self,
-        connection: Any,
-        policy: RetentionPolicy,
-        before_us: int | None,
-        beyond: Sequence[str],
-        most: int,
+        self, connection: Any, policy: RetentionPolicy, before_us: int | None, most: int
     ) -> list[str]:
-        """Return the streams whose last event alone is too old or too large, and that have no other or are `beyond`."""
+        """Return the streams whose last event alone is too old or too large. At most `most` streams are examined."""
 
     def misdated_streams(
         self, connection: Any, pattern: str, before_us: int, after: int

@@ -14,7 +14,7 @@ from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.gaps import GapWatch
 from shoal.store.reads.store_reads import read_forward
 from shoal.store.reads.stream_reads import read_page, read_page_within
-from shoal.store.state.sleeping_tails import Interest, Moment
+from shoal.store.state.sleeping_tails import Changes, Interest
 from shoal.types import MAX_VERSION, Event, EventFilter
 
 TAIL_PAGE = 500
@@ -51,7 +51,7 @@ async def tail_pages(
     # `after` is the position up to which gaps have been looked for, and `at` the one up to which events have.
     at = after
     while True:
-        moment = Moment.of(context.memory)
+        changes = Changes.of(context.memory)
         events, at, last = await read(at, count, page_bytes)
         if gaps is not None and (events or last):
             await gaps.check(context, selection, after, stream_id)
@@ -59,7 +59,7 @@ async def tail_pages(
         yield events, at if last else None
         if last:
             checked = MAX_VERSION if gaps is None else gaps.checked[0]
-            passed = await context.tails.sleep(context.memory, moment, interest, stream_id, checked)
+            passed = await context.tails.sleep(context.memory, changes, interest, stream_id, checked)
             after = at = max(at, passed)
 
 

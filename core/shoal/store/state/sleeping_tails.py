@@ -20,15 +20,15 @@ class Interest(NamedTuple):
     routes: tuple[Routes, ...]
 
 
-class Moment(NamedTuple):
+class Changes(NamedTuple):
     """A store's last position, and its count of deletes and cuts."""
 
     position: int
     deletes: int
 
     @classmethod
-    def of(cls, memory: StoreMemory) -> Moment:
-        """Return the store's present moment."""
+    def of(cls, memory: StoreMemory) -> Changes:
+        """Return the changes that the store has had so far."""
         return cls(memory.state.position, memory.deletes)
 
 
@@ -56,18 +56,18 @@ class SleepingTails:
         """Each tail, with the position beyond which it wants to know of removed events."""
         self._of_stream: dict[str | None, set[_Sleeper]] = {}
         self._memory: StoreMemory | None = None
-        self.followed = Moment(0, 0)
-        """The moment up to which the sleeping tails have been offered the changes of `_memory`."""
+        self.followed = Changes(0, 0)
+        """The changes of `_memory` that the sleeping tails have been offered."""
 
     async def sleep(
-        self, memory: StoreMemory, read: Moment, interest: Interest, stream_id: str | None, checked: int
+        self, memory: StoreMemory, read: Changes, interest: Interest, stream_id: str | None, checked: int
     ) -> int:
-        """Wait for a change since the moment `read`, and return a position up to which no later event matches.
+        """Wait for a change beyond those that were `read`, and return a position up to which no later event matches.
 
         The wait ends with an event that matches, with a delete of `stream_id`, with the removal of any event beyond
         the position `checked`, and when the store closes.
         """
-        if read != Moment.of(memory):
+        if read != Changes.of(memory):
             return read.position
         self.follow(memory)
         sleeper = _Sleeper(self, interest.matches)
@@ -92,7 +92,7 @@ class SleepingTails:
                 sleeper.wake()
         self._memory = memory
         if memory is not None:
-            self.followed = Moment.of(memory)
+            self.followed = Changes.of(memory)
 
     def _offer(self, memory: StoreMemory) -> Iterable[_Sleeper]:
         """Offer the new rows to the tails, and return the tails that must wake for another reason."""

@@ -193,12 +193,10 @@ class Planner:
         # This has the number and the size of the events that each stream loses in the next round.
         going: dict[str, tuple[int, int]] = {}
         too_few: list[str] = []
-        examined: list[str] = []
         async for found in self._surpluses(policy, before_us, effort):
             if found is None:
                 at_least = True
                 continue
-            examined.append(found.stream_id)
             first, end, last, surplus_bytes = found.surplus
             streams += end > first
             events += end - first
@@ -246,7 +244,7 @@ class Planner:
             streams_now=len(now),
             events_now=sum(count for count, _ in now),
             bytes_now=sum(freed for _, freed in now),
-            remarks=await self._remarks(policy, before_us, examined, too_few, at_least=at_least)
+            remarks=await self._remarks(policy, before_us, too_few, at_least=at_least)
             if effort.amounts
             else [],
         )
@@ -254,19 +252,11 @@ class Planner:
         return Planned(with_conflicts(plan, policies), findings, roll_ups.tried)
 
     async def _remarks(
-        self,
-        policy: RetentionPolicy,
-        before_us: int | None,
-        examined: Sequence[str],
-        too_few: Sequence[str],
-        *,
-        at_least: bool,
+        self, policy: RetentionPolicy, before_us: int | None, too_few: Sequence[str], *, at_least: bool
     ) -> list[str]:
         """Return the ordinary reasons why events stay. They are no findings, because nobody has to act on them."""
         context = self._context
-        last = await context.read_applied(
-            context.queries.last_beyond, policy, before_us, examined, PREVIEW.streams
-        )
+        last = await context.read_applied(context.queries.last_beyond, policy, before_us, PREVIEW.streams)
         reasons = (
             (
                 too_few,

@@ -69,14 +69,14 @@ class Export:
         consistency: Consistency | None = None,
         *,
         after: int = 0,
-        page_events: int | None = None,
+        page_events: int = PAGE,
     ) -> None:
         if (selection.stream_pattern or "").startswith(SYSTEM_PREFIX):
             raise InvalidRequest(
                 "system streams (`$...`) belong to their store and are not exported: read them with `shoal query`",
                 pointer="stream_pattern",
             )
-        self._count = page_events or PAGE
+        self._count = min(page_events, PAGE)
         self.position = after
         """The position up to which the store has been read."""
         self.head = 0

@@ -146,10 +146,4 @@ def test_the_last_events_of_streams_are_examined_in_the_order_of_the_file(file):
     with file:
         file.execute("UPDATE stream SET name = 'order-' || (id * 7919 % 1000)")
     oldest = [f"order-{number * 7919 % 1000}" for number in range(1, 101)]
-    assert queries.last_beyond(file, RetentionPolicy("p", "order-*", max_age_ms=1), 10, [], 100) == oldest
-
-
-def test_the_last_event_of_a_longer_stream_is_read_only_if_the_stream_is_beyond_a_limit(file):
-    fill(file, range(1, 2_001))
-    policy = RetentionPolicy("p", "cow-*", max_age_ms=1)
-    assert queries.last_beyond(file, policy, 10, ["cow-007"], 100) == ["cow-007"]
+    assert queries.last_beyond(file, RetentionPolicy("p", "order-*", max_age_ms=1), 10, 100) == oldest
