@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import shutil
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -30,7 +29,7 @@ from shoal.store.common.beginnings import FirstEvent
 from shoal.store.common.ports import Bounds, NearLimit, Queries, Relation, ScanView, Scope, StreamSearch
 from shoal.types import ANY_VERSION, EventFilter, NewEvent, Query, QueryItem, RetentionPolicy
 from tests.support.fixtures.http_node import running_node
-from tests.support.fixtures.nodes import commit, inline_dependencies, opened, run, small
+from tests.support.fixtures.nodes import commit, inline_dependencies, opened, small
 
 EVENTS = 300
 """The length of the stream `tank`, whose last event is at this position too. The stream `well` follows."""
@@ -71,18 +70,6 @@ async def fill(directory: Path) -> None:
             await consumer.nack(await anext(aiter(consumer)), action="park")
         while node._journal.first_index == 1:
             await commit(node)
-
-
-@pytest.fixture(scope="module")
-def template(tmp_path_factory) -> Path:
-    directory = tmp_path_factory.mktemp("template")
-    run(fill(directory))
-    return directory
-
-
-@pytest.fixture
-def data(template, tmp_path) -> Path:
-    return shutil.copytree(template, tmp_path / "data")
 
 
 def database(directory: Path) -> Path:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from contextlib import closing
 from pathlib import Path
 
@@ -14,7 +13,7 @@ from shoal.storage.engine import damaged_reads, engine
 from shoal.storage.tables import hash_chain
 from shoal.store.common.copying import copying
 from shoal.types import ANY_VERSION, EventFilter, NewEvent
-from tests.support.fixtures.nodes import SEGMENT, commit, inline_dependencies, opened, run, small
+from tests.support.fixtures.nodes import SEGMENT, commit, inline_dependencies, opened, small
 
 READS = {
     "all": lambda streams: streams.read_events(EventFilter(), 0, 100),
@@ -45,18 +44,6 @@ async def fill(directory: Path) -> None:
             await node.store("main").streams.append("ba"[n % 2], ANY_VERSION, [event])
         while node._journal.first_index == 1:
             await commit(node)
-
-
-@pytest.fixture(scope="module")
-def template(tmp_path_factory) -> Path:
-    directory = tmp_path_factory.mktemp("template")
-    run(fill(directory))
-    return directory
-
-
-@pytest.fixture
-def data(template, tmp_path) -> Path:
-    return shutil.copytree(template, tmp_path / "data")
 
 
 def change(directory: Path, assignment: str, position: int) -> None:

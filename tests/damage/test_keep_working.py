@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-import shutil
 from bisect import bisect
 from contextlib import closing
 from functools import partial
@@ -36,7 +35,7 @@ from shoal.types import ANY_VERSION, Condition, EventFilter, NewEvent, Query, Qu
 from shoal_host.group import main
 from tests.support.fixtures.alarms import hurry, set_alarm, shown
 from tests.support.fixtures.http_node import running_node
-from tests.support.fixtures.nodes import commit, events, inline_dependencies, opened, run, segments, small
+from tests.support.fixtures.nodes import commit, events, inline_dependencies, opened, segments, small
 from tests.support.waiting import eventually
 
 PAGE = 4096
@@ -69,19 +68,6 @@ async def fill(directory: Path) -> None:
         await store.snapshots.save("a", 5, {"n": 1})
         while node._journal.first_index == 1:
             await commit(node)
-
-
-@pytest.fixture(scope="module")
-def template(tmp_path_factory) -> Path:
-    directory = tmp_path_factory.mktemp("template")
-    run(fill(directory))
-    return directory
-
-
-@pytest.fixture
-def data(template, tmp_path) -> Path:
-    """A data directory whose journal no longer begins at the first entry."""
-    return shutil.copytree(template, tmp_path / "data")
 
 
 @pytest.fixture
