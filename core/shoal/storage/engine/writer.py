@@ -422,17 +422,19 @@ class Writer:
 
 
 def _deletes(entry: ApplyEntry) -> bool:
-    return any(
-        isinstance(change, StreamDeleted | StreamCut | RollUpsChanged)
-        for part in entry.stores
-        for change in part.changes
-    )
+    for part in entry.stores:
+        for change in part.changes:
+            if isinstance(change, StreamDeleted | StreamCut | RollUpsChanged):
+                return True
+    return False
 
 
 def _rows_of(entry: ApplyEntry) -> int:
     """Return how many rows `entry` adds to the write backlog, counting at least one per `ROW_BYTES`."""
-    changes = (change for part in entry.stores for change in part.changes)
-    rows = sum(len(getattr(each, "rows", ())) + isinstance(each, StreamCut) for each in changes)
+    rows = 0
+    for part in entry.stores:
+        for change in part.changes:
+            rows += len(getattr(change, "rows", ())) + isinstance(change, StreamCut)
     return max(rows, entry.size // ROW_BYTES)
 
 

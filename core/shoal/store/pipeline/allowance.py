@@ -13,12 +13,13 @@ from shoal.store.pipeline.proposal import needs_space
 class Allowance:
     """Holds back the commands that need disk space once the granted bytes are used up, until the next grant.
 
-    `enqueue` queues a command that was held back. The watcher of the disk sets `ask`, which must lead to a grant.
+    `put_again` gets a command that was held back, and asks `admits` anew. The watcher of the disk sets `ask`, which
+    must lead to a grant.
     """
 
-    def __init__(self, lanes: Lanes, enqueue: Callable[[Pending], None]) -> None:
+    def __init__(self, lanes: Lanes, put_again: Callable[[Pending], None]) -> None:
         self._lanes = lanes
-        self._enqueue = enqueue
+        self._put_again = put_again
         self.ask: Callable[[], None] = lambda: None
         self._until_asking_bytes = self._left_bytes = inf
         self._held = deque[Pending]()
@@ -32,7 +33,10 @@ class Allowance:
                 self._lanes.drop(self._held.popleft())
             self._held.append(pending)
             return False
-        self._use(pending.size)
+        self._left_bytes -= pending.size
+        self._until_asking_bytes -= pending.size
+        if self._until_asking_bytes <= 0:
+            self.ask()
         return True
 
     def grant(self, ask_after_bytes: float, most_bytes: float) -> None:
@@ -41,11 +45,4 @@ class Allowance:
         self._left_bytes = most_bytes
         while self._held and self._left_bytes > 0:
             if self._lanes.drop(pending := self._held.popleft()):
-                self._use(pending.size)
-                self._enqueue(pending)
-
-    def _use(self, size: int) -> None:
-        self._left_bytes -= size
-        self._until_asking_bytes -= size
-        if self._until_asking_bytes <= 0:
-            self.ask()
+                self._put_again(pending)

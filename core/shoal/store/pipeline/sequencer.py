@@ -218,7 +218,8 @@ class Sequencer:
             guard=guard,
         )
         self._queue.put(pending, lane_limit)
-        self._keep_sweeping()
+        if self._sweep_timer is None:
+            self._keep_sweeping()
         return future
 
     def _require_space(self, command: Command) -> None:
@@ -341,7 +342,8 @@ class Sequencer:
         # entry.
         futures = [p.future if p.origin is None else None for p in batch]
         added = [None] * (len(proposal.commands) - len(batch))
-        entry = Decidable(proposal, len(payload), [*futures, *added], [*(p.checked for p in batch), *added])
+        checked = [p.checked for p in batch]
+        entry = Decidable(proposal, len(payload), [*futures, *added], [*checked, *added])
         in_flight = self._in_flight = InFlight(entry, batch, own=True, fetched=None if needs else {})
         in_flight.began_ms = self._clock.monotonic_ms()
         propose = partial(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import islice
 from operator import attrgetter, itemgetter
@@ -51,7 +51,8 @@ class MemoryTail:
 
     def __init__(self) -> None:
         self._rows: list[Row] = []
-        self._streams: dict[str, _Stream] = {}
+        self.streams: dict[str, _Stream] = {}
+        """The streams that have rows in memory, by their ids. Only this class changes them."""
         self._of_type: dict[str, list[int]] = {}
         self._of_tag: dict[str, list[int]] = {}
         self._indexed = 0
@@ -61,7 +62,7 @@ class MemoryTail:
 
     def extend(self, rows: Sequence[Row]) -> None:
         """Add newly appended rows."""
-        streams = self._streams
+        streams = self.streams
         self._rows += rows
         for row in rows:
             stream = streams.get(row[STREAM_ID])
@@ -76,16 +77,16 @@ class MemoryTail:
         rows = corrected_rows(self._rows, before, after)
         self._rows = []
         # The indexes of types and tags stay valid, because they hold only positions.
-        self._streams = {}
+        self.streams = {}
         self.extend(rows)
 
     def forget(self, position: int) -> None:
         """Remove the rows up to a position."""
         count = bisect_right(self._rows, position, key=_position_of)
         for stream_id, gone in Counter(map(_stream_of, islice(self._rows, count))).items():
-            stream = self._streams[stream_id]
+            stream = self.streams[stream_id]
             if gone == len(stream.rows):
-                del self._streams[stream_id]
+                del self.streams[stream_id]
                 continue
             if stream.ids is not None:
                 for row in islice(stream.rows, gone):
@@ -107,23 +108,18 @@ class MemoryTail:
 
     # -- by stream -------------------------------------------------------------------------------
 
-    @property
-    def streams(self) -> Collection[str]:
-        """The ids of the streams that have rows in memory."""
-        return self._streams
-
     def __contains__(self, stream_id: str) -> bool:
         """Return whether the stream has rows that are not yet committed to SQLite."""
-        return stream_id in self._streams
+        return stream_id in self.streams
 
     def first_version(self, stream_id: str) -> int | None:
         """Return the version of the stream's first row in memory, or None if there is no such row."""
-        stream = self._streams.get(stream_id)
+        stream = self.streams.get(stream_id)
         return None if stream is None else stream.rows[0][VERSION]
 
     def of_id(self, stream_id: str, event_id: bytes | str) -> Row | None:
         """Return the stream's row with this event id, or None."""
-        stream = self._streams.get(stream_id)
+        stream = self.streams.get(stream_id)
         if stream is None:
             return None
         if stream.ids is None:
@@ -132,7 +128,7 @@ class MemoryTail:
 
     def of_stream(self, stream_id: str, low: int, high: int, count: int, *, backward: bool) -> list[Row]:
         """Return up to `count` of the stream's rows with versions from `low` to `high`."""
-        stream = self._streams.get(stream_id)
+        stream = self.streams.get(stream_id)
         if stream is None:
             return []
         # Count from the end, because an import may have skipped versions between deleted and readable rows.
@@ -146,7 +142,7 @@ class MemoryTail:
 
     def of_stream_within(self, stream_id: str, low: int, high: int) -> Iterator[Row]:
         """The rows of the stream with positions from `low` to `high`."""
-        rows = self._streams[stream_id].rows if stream_id in self._streams else []
+        rows = self.streams[stream_id].rows if stream_id in self.streams else []
         start, stop = bisect_left(rows, low, key=_position_of), bisect_right(rows, high, key=_position_of)
         return iter(rows[start:stop])
 
