@@ -85,6 +85,7 @@ def _lasting_objects() -> Iterator[None]:
     gc.set_threshold(20_000)
     try:
         yield
+        sys.path_importer_cache.clear()  # It lists the files of each package, which takes 200 kB.
         gc.freeze()
     finally:
         gc.set_threshold(_YOUNG_OBJECTS)

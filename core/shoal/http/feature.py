@@ -6,19 +6,21 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import ClassVar, Literal, Protocol
+from typing import Any, ClassVar, Literal, Protocol
 
 from aiohttp import web
 
 from shoal.base.findings import Finding
 from shoal.errors import ShoalError
-from shoal.http.openapi import Operations
 from shoal.http.protocol.auth import Access
 from shoal.http.protocol.budget import Share
 from shoal.http.protocol.context import Call, Context
 from shoal.http.protocol.routing import Route
 from shoal.observe.metrics import Metric
 from shoal.store.leader_work import LeaderNode, Outages
+
+Operations = Mapping[str, Mapping[str, Mapping[str, Any]]]
+"""OpenAPI's operation objects, by path and by method in lower case."""
 
 Section = Literal["reading", "managing", "operating"]
 """The sections of the HTTP API that features add to: reading a store, managing a store, and operating a node."""

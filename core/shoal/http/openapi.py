@@ -11,6 +11,7 @@ import msgspec
 
 import shoal
 from shoal import errors
+from shoal.http.feature import Operations
 from shoal.http.protocol.context import DEFAULT_PAGE, HISTORY
 from shoal.http.protocol.negotiation import NDJSON, OPEN_METRICS, PLAIN
 from shoal.http.protocol.params import WITHOUT_DEFAULT
@@ -23,9 +24,6 @@ from shoal.model.receipts import PROGRESS, PROGRESS_FORM, RECEIPTS
 from shoal.model.sites.reports import SITE
 from shoal.model.stored_pages import STORED
 from shoal.types import MAX_VERSION, Limits
-
-Operations = Mapping[str, Mapping[str, Mapping[str, Any]]]
-"""OpenAPI's operation objects, by path and by method in lower case."""
 
 _REF: Final = "#/components/schemas/{name}"
 _ID: Final = re.compile(r"\{(\w+)\}")

@@ -15,9 +15,9 @@ from shoal import client
 from shoal.errors import ShuttingDown
 from shoal.store import api
 from shoal.store.api import Series
-from shoal.store.api.decisions.command import RETRY_MS, Command
+from shoal.store.api.decisions.command import Command
 from shoal.store.api.decisions.fold import Calls, Fold
-from shoal.store.api.decisions.states import S
+from shoal.store.api.decisions.states import RETRY_MS, S
 from shoal.store.api.projections.catch_up import CatchUp
 from shoal.store.api.projections.definition import TIMEOUT_MS, Projection
 from shoal.store.api.projections.following import follow

@@ -7,9 +7,7 @@ from datetime import timedelta, tzinfo
 from typing import Any, Literal, Protocol, Self, TypeVar
 from uuid import UUID
 
-from shoal.store.api.decisions.command import RETRY_MS, Command, Decision
-from shoal.store.api.decisions.fold import Calls, Fold
-from shoal.store.api.decisions.states import S
+from shoal.store.api.decisions.states import RETRY_MS, Decision, S
 from shoal.store.api.projections.definition import TIMEOUT_MS, Projection
 from shoal.store.api.retention import Retention
 from shoal.store.api.series import Series
@@ -77,6 +75,8 @@ class Store(Protocol):
         `upgrade(snapshot)` returns the state for another snapshot. Raises EventsLost if damage has destroyed an event,
         and StreamTombstoned. With `allow_removed`, the remaining events are applied, and only lost ones warn.
         """
+        from shoal.store.api.decisions.fold import Calls, Fold  # late, because a node never needs it
+
         calls = Calls(self.streams, self.snapshots)
         return await Fold(calls, source, state, allow_removed=allow_removed).catch_up()
 
@@ -105,6 +105,9 @@ class Store(Protocol):
 
         Also raises the errors of `load` and of `streams.append`.
         """
+        from shoal.store.api.decisions.command import Command  # late, because a node never needs it
+        from shoal.store.api.decisions.fold import Calls, Fold
+
         calls = Calls(self.streams, self.snapshots)
         fold = Fold(calls, stream_id if query is None else query, state, allow_removed=allow_removed)
         return await Command(self, fold, stream_id, command_id).run(decision, timeout_ms)

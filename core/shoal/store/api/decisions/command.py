@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from contextlib import closing, suppress
 from inspect import isawaitable
 from typing import Final, Generic
@@ -32,7 +32,7 @@ from shoal.model.machine.payload import as_new_event, prepare
 from shoal.model.reads.query import compile_query
 from shoal.store.api.decisions.fold import Fold
 from shoal.store.api.decisions.instances import copy_of
-from shoal.store.api.decisions.states import S, apply
+from shoal.store.api.decisions.states import Decision, S, apply
 from shoal.store.common.checks import UNLIMITED, check_range
 from shoal.store.common.turns import Turn
 from shoal.types import (
@@ -47,9 +47,6 @@ from shoal.types import (
     StreamWrite,
 )
 
-Decision = Callable[[S], Sequence[NewEventLike] | Awaitable[Sequence[NewEventLike]]]
-
-RETRY_MS: Final = 30_000
 _FIRST_PAUSE_S: Final = 0.005
 _LONGEST_PAUSE_S: Final = 0.25
 _CLOCK: Final = SystemClock()

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Hashable, Iterator
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import lru_cache
-from typing import Any, Protocol, TypeVar, get_args, get_origin, get_type_hints, is_typeddict
+from typing import Any, Final, Protocol, TypeVar, get_args, get_origin, get_type_hints, is_typeddict
 
 import msgspec
 
 from shoal.model.encoding.records import is_record
 from shoal.pydantic_models import is_model
-from shoal.types import Event
+from shoal.types import Event, NewEventLike
 
 
 class State(Protocol):
@@ -24,6 +24,10 @@ class State(Protocol):
 
 
 S = TypeVar("S", bound=State)
+Decision = Callable[[S], Sequence[NewEventLike] | Awaitable[Sequence[NewEventLike]]]
+
+RETRY_MS: Final = 30_000
+"""How long `decide` repeats a decision that meets conflicts."""
 
 
 def apply(state: State, event: Event, label: str = "version") -> None:
