@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import resource
 import sys
 from asyncio.subprocess import PIPE
 from collections.abc import Awaitable
@@ -65,5 +64,7 @@ async def command(*arguments: object) -> Command:
 
 
 def _children_ms() -> float:
+    import resource  # Windows lacks it, and imports this module for --help
+
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     return 1_000 * (usage.ru_utime + usage.ru_stime)
