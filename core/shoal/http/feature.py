@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, ClassVar, Literal, Protocol
+from typing import ClassVar, Literal, Protocol
 
 from aiohttp import web
 
@@ -15,12 +15,9 @@ from shoal.errors import ShoalError
 from shoal.http.protocol.auth import Access
 from shoal.http.protocol.budget import Share
 from shoal.http.protocol.context import Call, Context
-from shoal.http.protocol.routing import Route
+from shoal.http.protocol.routing import Operations, Route
 from shoal.observe.metrics import Metric
 from shoal.store.leader_work import LeaderNode, Outages
-
-Operations = Mapping[str, Mapping[str, Mapping[str, Any]]]
-"""OpenAPI's operation objects, by path and by method in lower case."""
 
 Section = Literal["reading", "managing", "operating"]
 """The sections of the HTTP API that features add to: reading a store, managing a store, and operating a node."""

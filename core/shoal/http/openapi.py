@@ -11,13 +11,12 @@ import msgspec
 
 import shoal
 from shoal import errors
-from shoal.http.feature import Operations
 from shoal.http.protocol.context import DEFAULT_PAGE, HISTORY
 from shoal.http.protocol.negotiation import NDJSON, OPEN_METRICS, PLAIN
 from shoal.http.protocol.params import WITHOUT_DEFAULT
 from shoal.http.protocol.preconditions import MATCH, NONE_MATCH, READS
 from shoal.http.protocol.problems import PROBLEM_TYPE, STATUS, Problem
-from shoal.http.protocol.routing import Response, Route
+from shoal.http.protocol.routing import Operations, Response, Route
 from shoal.model.capabilities import ACTIVE_CONSUMER, AS_OF, CREATED, KEPT_SNAPSHOTS, PULL_ID, RECEIVED
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.receipts import PROGRESS, PROGRESS_FORM, RECEIPTS
