@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import apsw
 
 from shoal.config import Config, StoreConfig
+from shoal.model.encoding.names import ERASURE_PREFIX
 from shoal.model.machine import clock_periods
 from shoal.storage.disk.files import RealFiles
 from shoal.storage.disk.generation import layout_of
@@ -116,7 +117,7 @@ def read_file(connection: apsw.Connection, position: int) -> Found:
     snapshots = frozenset(
         (name, version, data.decode().strip('"'))
         for name, version, data in connection.execute("SELECT stream, version, data FROM snapshot")
-        if name != clock_periods.DOCUMENT_ID
+        if not name.startswith((clock_periods.DOCUMENT_ID, ERASURE_PREFIX))
     )
     (counts,) = connection.execute(_COUNTS)
     return Found(

@@ -10,6 +10,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple
+from unittest.mock import patch
 from uuid import UUID
 
 from shoal.errors import (
@@ -22,6 +23,7 @@ from shoal.errors import (
     StreamTombstoned,
     WrongExpectedVersion,
 )
+from shoal.model.machine.commands import DeleteStream
 from shoal.store.api import Store
 from shoal.store.local import LocalStore
 from shoal.store.pipeline.context import StoreContext
@@ -90,20 +92,25 @@ class Workload:
         """Runs some rounds, and checks every response against the model."""
         # The model has one state for each request, and the record of a loss would be a second write.
         store.streams.losses._coalesce = lambda _: []
-        follow_up = store.streams.on_hard_delete
+        context = context_of(store)
+        submit = context.submit
 
-        # The model needs the order of the log, and a later command may respond before a hard delete has finished.
-        async def note_hard_delete(stream_id: str) -> None:
-            self.model.deleted(stream_id, hard=True)
-            if follow_up is not None:
-                await follow_up(stream_id)
+        # The model needs the order of the log, and a later command may respond before a delete has finished.
+        def submit_observed(command, *arguments):
+            def note(decided) -> None:
+                if decided.exception() is None:
+                    self.model.deleted(command.stream_id, hard=command.hard)
 
-        store.streams.on_hard_delete = note_hard_delete
-        for _ in range(rounds):
-            count = self.rng.choice((1, 1, 2, 5))
-            await asyncio.gather(*(self._command(store) for _ in range(count)))
-            await self._read_back(store)
-        store.streams.on_hard_delete = follow_up
+            future = submit(command, *arguments)
+            if isinstance(command, DeleteStream):
+                future.add_done_callback(note)
+            return future
+
+        with patch.object(context, "submit", submit_observed):
+            for _ in range(rounds):
+                count = self.rng.choice((1, 1, 2, 5))
+                await asyncio.gather(*(self._command(store) for _ in range(count)))
+                await self._read_back(store)
 
     async def poll(self, store: Store) -> None:
         """Checks through the public API that the store's contents match the model."""
@@ -237,7 +244,7 @@ class Workload:
         await asyncio.gather(
             self._request(
                 store.streams.delete(stream_id, force=True),
-                lambda _: self.model.deleted(stream_id, hard=False),
+                lambda _: None,  # `run` tells the model
             ),
             self._write(store, [StreamWrite(other, ANY_VERSION, self._events(2))], condition),
         )
@@ -248,7 +255,7 @@ class Workload:
         stream_id = STREAMS[0] if hard else self.rng.choice(STREAMS)
         await self._request(
             store.streams.delete(stream_id, hard=hard, force=True),
-            lambda _: self.model.deleted(stream_id, hard=hard),
+            lambda _: None,  # `run` tells the model
         )
 
     async def _remove_beginning(self, store: Store) -> None:
