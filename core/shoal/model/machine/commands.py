@@ -642,6 +642,7 @@ _ERASING = (re.compile(rb"\x95\x02[\xa1-\xbf\xd9]"), re.compile(rb"\x92\x06[\xa1
 
 def erases(payload: bytes) -> bool:
     """Return whether a journal record has a hard delete, or drops a store."""
+    # This runs for each record, and a list costs fewer calls than `any` with a generator.
     if not [pattern for pattern in _ERASING if pattern.search(payload)]:
         return False
     try:

@@ -13,13 +13,13 @@ from shoal.store.pipeline.proposal import needs_space
 class Allowance:
     """Holds back the commands that need disk space once the granted bytes are used up, until the next grant.
 
-    `put_again` gets a command that was held back, and asks `admits` anew. The watcher of the disk sets `ask`, which
-    must lead to a grant.
+    `requeue` queues a command that was held back, if `admits` now allows it. The watcher of the disk sets `ask`,
+    which must lead to a grant.
     """
 
-    def __init__(self, lanes: Lanes, put_again: Callable[[Pending], None]) -> None:
+    def __init__(self, lanes: Lanes, requeue: Callable[[Pending], None]) -> None:
         self._lanes = lanes
-        self._put_again = put_again
+        self._requeue = requeue
         self.ask: Callable[[], None] = lambda: None
         self._until_asking_bytes = self._left_bytes = inf
         self._held = deque[Pending]()
@@ -45,4 +45,4 @@ class Allowance:
         self._left_bytes = most_bytes
         while self._held and self._left_bytes > 0:
             if self._lanes.drop(pending := self._held.popleft()):
-                self._put_again(pending)
+                self._requeue(pending)
