@@ -179,9 +179,9 @@ SETS: Final = (
         2,
         "clusters and outputs under random faults",
         (
-            "tests/e2e/test_lab_cluster.py",
-            "tests/e2e/test_jetstream_copies.py",
-            "tests/e2e/test_jetstream_faults.py",
+            "tests/e2e/lab/test_lab_cluster.py",
+            "tests/e2e/lab/test_jetstream_copies.py",
+            "tests/e2e/lab/test_jetstream_faults.py",
             "tests/integration/connectors/test_output_faults.py",
             "tests/integration/jetstream/test_driver.py",
             "tests/sim/test_jetstream_log.py",

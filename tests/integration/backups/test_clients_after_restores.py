@@ -11,7 +11,7 @@ import pytest
 
 import shoal
 import shoal.sync
-from shoal.client.append_channel import AppendChannel
+from shoal.client.channels.appends import AppendChannel
 from shoal.errors import OtherHistory
 from shoal.types import ANY_VERSION, Condition, EventFilter, NewEvent, Query, QueryItem, StreamWrite
 from tests.support.fixtures.site import Site

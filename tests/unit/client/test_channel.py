@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from shoal.base import timeouts
 from shoal.base.ids import unpack
 from shoal.client import appends
-from shoal.client.channel import IDLE_MS, REFUSED_MS
+from shoal.client.channels.base import IDLE_MS, REFUSED_MS
 from shoal.client.retry import RetryPolicy
 from shoal.errors import InternalError, OutcomeUnknown, ShuttingDown, Timeout, Unreachable
 from shoal.model import append_frames as frames

@@ -9,7 +9,7 @@ from urllib.parse import parse_qs
 import pytest
 from aiohttp import WSMsgType, web
 
-from shoal.client.channel import IDLE_MS, REFUSED_MS
+from shoal.client.channels.base import IDLE_MS, REFUSED_MS
 from shoal.client.retry import RetryPolicy
 from shoal.errors import Timeout
 from shoal.model import read_frames as frames

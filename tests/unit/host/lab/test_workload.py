@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import aiohttp
 import pytest
 
-from shoal.client.append_channel import AppendChannel
+from shoal.client.channels.appends import AppendChannel
 from shoal_host.lab.calls import content_of
 from shoal_host.lab.final import read_final
 from shoal_host.lab.history import CONFLICT, History

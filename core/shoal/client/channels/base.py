@@ -1,7 +1,7 @@
 """A channel is a WebSocket to one node that many calls share. Appends and reads have separate ones.
 
-`Channel` has the life of the connection, and `Channels` replaces those that are spent. `append_channel` and
-`read_channel` have the messages, and pair them with their calls.
+`Channel` has the life of the connection, and `Channels` replaces those that are spent. The modules `appends` and
+`reads` have the messages, and pair them with their calls.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from urllib.parse import urlencode
 import msgspec
 
 from shoal.client.calls import Attempt
-from shoal.client.channel import Channel, Opening
+from shoal.client.channels.base import Channel, Opening
 from shoal.client.http_messages import HttpRequest, Response
 from shoal.client.http_request import late
 from shoal.client.node_selection import Endpoint

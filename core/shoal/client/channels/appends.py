@@ -23,7 +23,7 @@ from shoal.base.futures import resolve
 from shoal.base.silence import Traffic
 from shoal.client import wire
 from shoal.client.calls import Attempt
-from shoal.client.channel import Channel, Opening
+from shoal.client.channels.base import Channel, Opening
 from shoal.client.http_request import lost_connection
 from shoal.client.problems import error_of
 from shoal.errors import ShoalError, Timeout

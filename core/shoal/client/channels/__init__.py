@@ -1,0 +1,1 @@
+"""The WebSockets over which a client sends its appends and its reads."""
