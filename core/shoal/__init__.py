@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from shoal.embedded import open_store as open  # noqa: A004 - the name users expect
     from shoal.store.api import Series, SeriesPoint, Store
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 
 __all__ = [
     "ANY_VERSION",

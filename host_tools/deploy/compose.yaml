@@ -2,7 +2,7 @@
 ---
 services:
   shoal:
-    image: shoal:0.10.0
+    image: shoal:0.11.0
     build:
       context: ../..
       dockerfile: host_tools/deploy/Containerfile

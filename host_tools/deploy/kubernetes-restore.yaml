@@ -28,7 +28,7 @@ spec:
       type: RuntimeDefault
   containers:
     - name: shoal
-      image: shoal:0.10.0
+      image: shoal:0.11.0
       command: [sleep, infinity]
       securityContext:
         allowPrivilegeEscalation: false

@@ -82,7 +82,7 @@ spec:
                 matchLabels: {app.kubernetes.io/name: shoal}
       containers:
         - name: shoald
-          image: shoal:0.10.0
+          image: shoal:0.11.0
           ports:
             - name: http
               containerPort: 4589
