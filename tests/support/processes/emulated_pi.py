@@ -1,7 +1,7 @@
 """Starts the card of a Raspberry Pi in an unmodified QEMU, through the card's own U-Boot and scripts.
 
-QEMU does not run the Pi's firmware, so U-Boot and its device tree are passed in. docs/reference/untested.md lists what
-else is changed.
+QEMU does not run the Pi's firmware, so U-Boot and its device tree are passed in. The devices that QEMU lacks are
+disabled in that tree.
 """
 
 from __future__ import annotations
