@@ -46,6 +46,7 @@ COMMAND_TOPICS = [
     "zigbee2mqtt/bridge/request/options",
     "zigbee2mqtt/bridge/request/device/options",
     "zigbee2mqtt/bridge/response/backup",
+    "zigbee2mqtt/bridge/logging",
 ]
 OTHER_TOPICS = [
     "boiler/set",
