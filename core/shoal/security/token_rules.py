@@ -84,7 +84,21 @@ def _manages_tokens(token: Token) -> bool:
 
 
 def _is_of_agent(token: Token) -> bool:
-    return token.name in _AGENT_NAMES or token.name.startswith(_AGENT_PREFIXES)
+    return _is_reserved(token.name)
+
+
+def _is_reserved(name: str) -> bool:
+    return name in _AGENT_NAMES or name.startswith(_AGENT_PREFIXES)
+
+
+def check_name(name: str) -> None:
+    """Raise InvalidRequest if a user's token of this name would be taken for one of shoal's own."""
+    if _is_reserved(name):
+        raise InvalidRequest(
+            f"shoal would take a token named {name!r:.60} for one of its own, which it revokes by itself and leaves "
+            "out of a restore: choose another name",
+            pointer="name",
+        )
 
 
 def board_of(token: Token | ShownToken) -> str | None:

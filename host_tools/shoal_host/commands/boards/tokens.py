@@ -16,7 +16,7 @@ from msgspec.structs import asdict
 
 from shoal.errors import InvalidRequest
 from shoal.security.token_record import load_record
-from shoal.security.token_rules import ShownToken, made_by, shown
+from shoal.security.token_rules import ShownToken, check_name, made_by, shown
 from shoal.security.tokens import Role, Token, TokenFile, make_token
 from shoal_host.admin.token_progress import other_nodes, shares_tokens, wait_for_all_nodes
 from shoal_host.arguments.amounts import DurationIn
@@ -133,6 +133,7 @@ def create(
 
     This node accepts it at once, and the other nodes of its cluster as soon as they receive it.
     """
+    check_name(name)
     if role == "read":
         _check_level(role, target, data_dir)
     if target is not None:
