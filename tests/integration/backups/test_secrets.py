@@ -455,6 +455,19 @@ async def test_a_missing_key_is_not_replaced_and_is_reported_until_it_is_back(se
 
 
 @pytest.mark.slow
+async def test_secrets_that_a_node_without_the_setting_cannot_renew_are_reported_until_deleted(services):
+    first = services[0]
+    async with first.running():
+        pass
+    (file,) = await first.files("*.secrets")
+    async with running_node(first.data, {"backup_dir": str(first.stick), "backup_every": "1s"}) as node:
+        node.session.headers.update(bearer(first.admin))
+        assert str(file) in await key_warning(node)
+        await asyncio.to_thread(file.unlink)
+        await key_warning(node, shown=False)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["", "db", "token-histories.json"])
 async def test_no_key_is_generated_before_a_late_disk_is_mounted(services, lost):
     first = services[0]

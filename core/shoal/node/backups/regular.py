@@ -34,11 +34,13 @@ from shoal.node.backups.promises import Promises
 from shoal.node.backups.source import NodeSource
 from shoal.node.state_file import StateFile, Workplace
 from shoal.storage.disk.marked import marked_device
+from shoal.storage.disk.workers import Worker, run_job
 from shoal.system.node_files import BACKUP_FILE
 from shoal.types import timestamp
 
 if TYPE_CHECKING:
     from shoal.node.backups.secrets_writer import SecretsWriter
+    from shoal.storage.backups.layout import Line
 
 SAVE_MS: Final = 3_600_000
 """Regular backups are noted on the card this often, and when the node stops."""
@@ -94,6 +96,8 @@ class RegularBackups(Job):
         """When a member with a promise was last present, by the promise's `is_remote`."""
         self.source = source
         self._secrets = secrets
+        self._stale_secrets: list[Path] = []
+        """The files of secrets in the folder of a node that has no setting for a key, and so cannot renew them."""
         self._file = StateFile(workplace, BACKUP_FILE, _State)
         self._state = self._saved = _State()
         self._remote_ms = self._active_ms = self._clock.monotonic_ms()
@@ -210,6 +214,13 @@ class RegularBackups(Job):
             findings.append(
                 Finding("backup-secrets", "info", what, "Set backup_dir, or remove backup_key_file")
             )
+        elif self._stale_secrets:
+            what = (
+                "tokens and secrets are no longer backed up, because the node has no `backup_key_file`, so a restore "
+                "would bring back the tokens that you revoke"
+            )
+            remedy = f"Set `backup_key_file` again, or delete {' and '.join(map(str, self._stale_secrets))}"
+            findings.append(Finding("backup-secrets", "warning", what, remedy))
         if now_ms < self._warning[0]:
             findings.append(Finding("backup-directory", "info", self._warning[1], ""))
         return [*findings, *self._missed(now_ms)]
@@ -274,6 +285,8 @@ class RegularBackups(Job):
         pause = self._secrets.pause if self._secrets else asyncio.sleep
         if self._secrets:
             keeper.add_secrets = partial(self._secrets.write, directory, worker, self._warn)
+        else:
+            keeper.add_secrets = partial(self._find_stale_secrets, worker)
         try:
             with suppress(asyncio.CancelledError):  # by `close`, which waits for the last round
                 await asyncio.sleep(min(1.0, every_s))
@@ -286,6 +299,11 @@ class RegularBackups(Job):
                 await self._stored()
         finally:
             worker.submit(worker.close)  # without waiting, because a share may hang permanently
+
+    async def _find_stale_secrets(self, worker: Worker, line: Line) -> None:
+        from shoal.storage.backups.layout import versions_in  # late, like the imports of `_keep`
+
+        self._stale_secrets = await run_job(worker, partial(versions_in, line.path))
 
     async def _stored(self) -> None:
         self.made()

@@ -12,7 +12,6 @@ The digest tells damage from a wrong key. Versions are numbered, because FAT can
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from contextlib import suppress
 from hashlib import sha256
@@ -25,6 +24,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from shoal.errors import DatabaseCorrupt, InvalidRequest
 from shoal.node.backups.secrets import Secrets
+from shoal.storage.backups.layout import versions_in
 
 MAGIC: Final = b"shoal secrets 1\n"
 NONCE_BYTES: Final = 12
@@ -86,11 +86,6 @@ def is_sealed(file: Path) -> bool:
     """Return whether a file of any name holds secrets."""
     with file.open("rb") as source:
         return source.read(len(MAGIC)) == MAGIC
-
-
-def versions_in(folder: Path) -> list[Path]:
-    """List the files of secrets in the folder of a history, oldest first."""
-    return sorted(each for each in folder.iterdir() if re.fullmatch(r"[0-9]{8}\.secrets", each.name))
 
 
 def next_version(folder: Path, versions: Sequence[Path]) -> Path:

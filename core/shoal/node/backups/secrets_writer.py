@@ -20,7 +20,7 @@ from shoal.base.findings import Finding
 from shoal.base.installation import fitting
 from shoal.base.polling import sleep_in_step
 from shoal.errors import DatabaseCorrupt, InvalidRequest, ShoalError
-from shoal.node.backups.sealed import NONCE_BYTES, next_version, seal, unseal, versions_in
+from shoal.node.backups.sealed import NONCE_BYTES, next_version, seal, unseal
 from shoal.node.backups.secret_rows import read_documents
 from shoal.node.backups.secrets import Secrets, StoreSecrets, secrets_in
 from shoal.node.backups.token_histories import note_histories
@@ -28,7 +28,7 @@ from shoal.security.backup_key import ensure_key, read_key
 from shoal.security.own_authority import read_authority
 from shoal.security.tokens import TokenFile
 from shoal.storage.backups.directory import BackupDirectory
-from shoal.storage.backups.layout import Line
+from shoal.storage.backups.layout import Line, versions_in
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.engine.engine import Engine
 

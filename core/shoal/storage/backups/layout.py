@@ -96,6 +96,11 @@ def new_line(directory: Path, history: str, origin: int) -> Line:
     return Line(number, history, origin, directory / name)
 
 
+def versions_in(folder: Path) -> list[Path]:
+    """List the files of secrets in the folder of a history, oldest first."""
+    return sorted(each for each in folder.iterdir() if re.fullmatch(r"[0-9]{8}\.secrets", each.name))
+
+
 def restorable(points: Sequence[Point]) -> list[Point]:
     """Return the points for which no earlier file is missing."""
     ids = {""}

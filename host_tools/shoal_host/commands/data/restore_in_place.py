@@ -18,8 +18,9 @@ from msgspec import UNSET
 
 from shoal.errors import ShoalError
 from shoal.firmware.device import Restored, StartRestore
-from shoal.node.backups.sealed import Sealed, find_sealed, versions_in
+from shoal.node.backups.sealed import Sealed, find_sealed
 from shoal.security.backup_key import read_key
+from shoal.storage.backups.layout import versions_in
 from shoal.storage.backups.round_file import members_in
 from shoal.storage.backups.selection import open_files, relatives_of, select
 from shoal.storage.transfer.backup_file import BackupFile, require_chain
