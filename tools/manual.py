@@ -218,7 +218,7 @@ def _options(rows: Iterable[str]) -> str:
 SECTIONS: Final[dict[tuple[str, str], Callable[[], str]]] = {
     ("reference/configuration.md", "configuration"): configuration,
     ("reference/monitoring.md", "metrics"): metrics,
-    ("reference/cards.md", "layout"): lambda: card_table(card_layout()),
+    ("design/firmware.md", "layout"): lambda: card_table(card_layout()),
     ("reference/http.md", "errors"): problems,
     ("reference/cli.md", "exit codes"): exit_codes,
     ("reference/cli.md", "shared options"): shared_options,

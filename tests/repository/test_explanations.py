@@ -90,6 +90,6 @@ def test_an_explanation_has_a_cause_and_a_remedy_in_a_paragraph_or_two():
 
 
 def test_the_manual_lists_the_kinds_that_are_also_problems():
-    text = (ROOT / "docs/reference/monitoring.md").read_text("utf-8")
+    text = (ROOT / "docs/reference/findings.md").read_text("utf-8")
     listed = text.partition("`problems` repeats")[2].partition("\n\n")[0]
     assert sorted(re.findall("`([a-z-]+)`", listed)) == sorted(IN_PROBLEMS)
