@@ -30,7 +30,9 @@ def test_the_data_moves_to_a_disk_without_which_the_node_does_not_start(boot):
     assert pi.run("cat /etc/shoal/https-ca.pem") == authority
     assert len(pi.run("sudo sh -c 'ls -d /mnt/backup/shoal-[0-9]*'").split()) == 1
 
-    pi.restart_by("sudo sed -i 's|^/srv/ssd .* none bind|unplugged /mnt/ssd ext4 ro|' /etc/fstab; sudo reboot")
+    pi.restart_by(
+        "sudo sed -i 's|^/srv/ssd .* none bind|unplugged /mnt/ssd ext4 ro|' /etc/fstab; sudo reboot"
+    )
     assert not pi.succeeds("sudo systemctl start shoald")
     assert pi.run("sudo ls -A /mnt/ssd") == ""
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from pathlib import Path
 
 import click
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from shoal.firmware.blocks import Card, read_record
 from shoal.firmware.provisioning import Credentials, Provisioning
@@ -57,8 +58,9 @@ def provision(
 ) -> None:
     """Write a board's name, network settings and keys on a card or into an image.
 
-    The settings in FILE (TOML) and the options replace all earlier settings. A card that has been in use keeps its
-    events, its identity and its tokens. The cluster's keys are kept in --ca-dir, and created if they are missing.
+    The settings in FILE (TOML) and the options replace all earlier settings. Without FILE, a card that would lose a
+    setting is refused. A card that has been in use keeps its events, its identity and its tokens. The cluster's keys
+    are kept in --ca-dir, and created if they are missing.
     """
     settings = read_settings(file) if file else SettingsFile()
     if time_zone is not None:
@@ -72,7 +74,10 @@ def provision(
     with open_target(card, disk) as target:
         manifest = read_manifest(card_layout(), card)
         partition_tables(card_layout(), target, card)
-        records = _records(provisioner, target, node_id, has_file=file is not None, renews=new_credentials)
+        options = [name for name, value in (("time_zone", time_zone), ("ssh_keys", ssh_key)) if value]
+        records = _records(
+            provisioner, target, node_id, options, has_file=file is not None, renews=new_credentials
+        )
         for offset, content in records.pieces().items():
             write_verified(target, {offset: content})
     provisioner.written(records)
@@ -92,7 +97,13 @@ def provision(
 
 
 def _records(
-    provisioner: Provisioner, card: Card, node_id: str | None, *, has_file: bool, renews: bool
+    provisioner: Provisioner,
+    card: Card,
+    node_id: str | None,
+    options: Collection[str],
+    *,
+    has_file: bool,
+    renews: bool,
 ) -> BoardRecords:
     block = card_layout().blocks["provisioning"]
     # The block holds only zeros if the card has never been provisioned.
@@ -109,17 +120,29 @@ def _records(
                 "or erase the card with `shoal flash`",
                 USAGE,
             )
-        if not (has_file or renews) and (previous.wifi or previous.static):
-            raise Failure("the board would lose its network settings: pass its provisioning file", USAGE)
-        if not (has_file or renews) and previous.mqtt_password:
-            raise Failure("the board would lose its MQTT broker settings: pass its provisioning file", USAGE)
         node_id = previous.node_id
     if node_id is None:
         raise Failure("the settings on this card are damaged: give the board's name with --node-id", DAMAGED)
     board = provisioner.select([node_id], 1)[0]
     if renews:
         return provisioner.new_credentials(board, previous, keeps_settings=not has_file)
-    return provisioner.same_card(board, previous, _pending(card))
+    records = provisioner.same_card(board, previous, _pending(card))
+    if previous is not None and not has_file:
+        _refuse_losses(previous, records.provisioning, options)
+    return records
+
+
+def _refuse_losses(previous: Provisioning, new: Provisioning, options: Collection[str]) -> None:
+    """Raise Failure if a setting changes, other than those that the user has given as `options`."""
+    lost = [name for name, value in asdict(previous).items() if value != getattr(new, name)]
+    lost = [name for name in lost if name not in {"shoald", *options}]
+    lost += [name for name, value in previous.shoald.items() if value != new.shoald.get(name)]
+    if lost:
+        raise Failure(
+            f"the board would lose its settings {', '.join(lost)}: pass its provisioning file, "
+            "or an empty file to reset them",
+            USAGE,
+        )
 
 
 def _pending(card: Card) -> Credentials:

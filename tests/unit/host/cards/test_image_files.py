@@ -82,8 +82,31 @@ def test_a_broker_is_not_lost_in_silence() -> None:
     assert "version 1, whose shoal is older than 0.10" in output
     assert "barn:1883" in output
     assert "correct horse" not in output
-    assert "would lose its MQTT broker" in run("provision", "card.img").output
+    assert "would lose its settings mqtt_password:" in run("provision", "card.img").output
     assert "version 1, whose shoal is older than 0.10" in run("provision", "card.img", "barn.toml").output
+
+
+@pytest.mark.parametrize(
+    ("line", "lost"),
+    [
+        ('time_zone = "Asia/Tokyo"', "time_zone"),
+        ('ntp_servers = ["router"]', "ntp_servers"),
+        ('[shoald]\nbackup_every = "5m"', "backup_every"),
+        ('[[board]]\nnode_id = "barn"\nhosts = ["barn.example"]', "advertise"),
+    ],
+)
+def test_no_setting_is_lost_without_the_provisioning_file(line: str, lost: str) -> None:
+    Path("barn.toml").write_text(line)
+    run("flash", "image", "card.img", "--provision", "barn.toml")
+    before = record("card.img", "provisioning", Provisioning)
+    assert f"would lose its settings {lost}:" in run("provision", "card.img").output
+    assert record("card.img", "provisioning", Provisioning) == before
+
+
+def test_an_option_replaces_its_own_setting_without_the_provisioning_file() -> None:
+    for zone in ("Asia/Tokyo", "Europe/Berlin", "UTC"):
+        assert run("provision", "image", "--time-zone", zone).exit_code == 0
+        assert record("image", "provisioning", Provisioning).time_zone == zone
 
 
 @pytest.mark.skipif(sys.platform != "linux" or not shutil.which("dd"), reason="install GNU coreutils")
