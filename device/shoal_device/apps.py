@@ -111,6 +111,7 @@ def _unpack(file: Path, directory: Path) -> None:
 
     try:
         with ZipFile(file) as archive:
+            # The index of a ZIP archive lets all names and sizes be checked before anything is written.
             require_space(directory, _checked_size(archive.infolist()))
             for entry in archive.infolist():
                 _extract(archive, entry, directory / entry.filename)
