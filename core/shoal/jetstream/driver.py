@@ -151,7 +151,7 @@ class JetStreamDriver:
         """Takes one step to compact the log, and returns whether there was anything to do."""
         self.lost = ""
         """Why the stream lacks or contradicts this node's entries. The driver has then stopped."""
-        # `hold` sets this text while another node has entries that NATS has lost.
+        # `hold` sets this text while another node has entries that NATS has lost, or while NATS can lose entries.
         self._conflict = ""
         self._tail: Sequence[Entry] = ()
         """The end of the journal, for `has_returned`. It is set only if the stream was already lost at the start."""
@@ -265,7 +265,7 @@ class JetStreamDriver:
     def hold(self, required: float, conflict: str) -> None:
         """Claim no term before `required` messages are read. With a `conflict`, neither lead nor use another leader."""
         # This keeps the node from leading a log that lacks acknowledged entries. `required` is the highest index that
-        # another node has applied, and `conflict` describes entries that another node has but NATS has lost.
+        # another node has applied, and `conflict` describes entries that NATS has lost, or why it can lose them.
         self._log.required = math.inf if conflict else required
         if conflict != self._conflict:
             self._conflict = conflict

@@ -59,6 +59,8 @@ class _Survey(NamedTuple):
     """The servers whose `sync_interval` is neither visible nor declared."""
     failures: list[str]
     """Why a monitoring port or the system account has given no status."""
+    danger: ConfigError | None
+    """Why one of those servers can lose acknowledged messages."""
 
     def lacking(self, replicas: Replicas) -> set[str]:
         """Return the `unseen` servers that matter now."""
@@ -84,7 +86,8 @@ class _Survey(NamedTuple):
 class ServerChecks:
     """Checks that the settings of the NATS servers and streams are safe.
 
-    A setting that is unsafe or unknown prevents startup. If one appears later, the node reports it and keeps serving.
+    A setting that is unsafe or unknown prevents startup. If one appears later, the node reports it. It keeps serving,
+    unless a server that stores the log is known to lose acknowledged messages.
 
     `syncing` collects the servers that were seen to sync. A process that reopens its node passes the same set again, so
     that a monitor which has failed meanwhile does not stop it.
@@ -95,6 +98,8 @@ class ServerChecks:
         self._syncing = set() if syncing is None else syncing
         self._checked_reconnects: int | None = None
         """The count of reconnects when all servers were last found safe, or None if the latest check did not."""
+        self.danger = ""
+        """Why NATS can lose what it acknowledges. The node must not use the log meanwhile."""
         self._of_servers: list[Finding] = []
         self._of_streams: list[Finding] = []
         self.replicas: Replicas | None = None
@@ -135,9 +140,11 @@ class ServerChecks:
 
     def _note_servers(self, survey: _Survey, streams: list[Document], reconnects: int) -> None:
         self._syncing |= survey.syncing
-        self._checked_reconnects = None if survey.unseen else reconnects
+        self._checked_reconnects = None if survey.unseen or survey.danger else reconnects
+        self.danger = str(survey.danger or "")
         lacking = survey.lacking(replicas_of(streams)) - {_UNKNOWN_LEADER}
-        self._of_servers = self._logged([survey.finding(lacking)] if lacking else [])
+        found = [survey.finding(lacking)] if lacking else []
+        self._of_servers = self._logged([nats_error("servers", self.danger)] if self.danger else found)
 
     async def _check_streams(self) -> list[Document]:
         try:
@@ -182,6 +189,8 @@ async def _require_safe(
     while True:
         streams = await check_streams(connection)
         survey = await _survey(connection, streams)
+        if survey.danger:
+            raise survey.danger
         lacking = survey.lacking(replicas_of(streams)) - syncing
         if not lacking:
             return streams, survey
@@ -200,7 +209,7 @@ async def _findings(connection: Connection, streams: list[Document]) -> list[Fin
 
 
 async def _survey(connection: Connection, streams: list[Document]) -> _Survey:
-    """Find out which NATS servers sync each message to disk. Raises ConfigError for an unsafe server."""
+    """Find out which NATS servers sync each message to disk. Raises ConfigError if a greeting is unsafe."""
     settings = connection.settings
     async with asyncio.TaskGroup() as group:
         greetings = {url: group.create_task(_greeting(connection, url)) for url in connection.client.servers}
@@ -213,11 +222,18 @@ async def _survey(connection: Connection, streams: list[Document]) -> _Survey:
     results = [task.result() for task in monitors] + await _ask_system_account(connection, holders)
     statuses = {each["server_name"]: each for each in results if not isinstance(each, str)}
     # A status counts only if its server holds a replica, because a monitoring URL may lead to any other server.
-    for name in holders & statuses.keys():
-        check_version(f"the NATS server {escape_lines(name)}", statuses[name].get("version"))
-        check_sync(f"the NATS server {escape_lines(name)}", statuses[name])
+    syncing: set[str] = set()
+    danger = None
+    for name in sorted(holders & statuses.keys()):
+        try:
+            check_version(f"the NATS server {escape_lines(name)}", statuses[name].get("version"))
+            check_sync(f"the NATS server {escape_lines(name)}", statuses[name])
+        except ConfigError as error:
+            danger = error
+        else:
+            syncing.add(name)
     unseen = set() if settings.sync_interval == "always" else holders - statuses.keys()
-    return _Survey(holders & statuses.keys(), unseen, [each for each in results if isinstance(each, str)])
+    return _Survey(syncing, unseen, [each for each in results if isinstance(each, str)], danger)
 
 
 def _holders(connection: Connection, streams: list[Document]) -> set[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from uuid import uuid4
 
@@ -146,7 +147,13 @@ async def test_a_server_that_reopens_its_node_outlasts_a_failed_monitor(tmp_path
             await shoald.serve(config, lambda _: None)
 
 
-async def test_a_server_that_comes_back_without_syncing_is_reported_at_once(
+async def refusal_of_append(node) -> str:
+    reply = await node.http.append("s", 2)
+    assert reply.status == 503
+    return reply.json["detail"]
+
+
+async def test_a_server_that_comes_back_without_syncing_stops_appends_until_it_is_corrected(
     tmp_path: Path, monkeypatch
 ) -> None:
     monkeypatch.setattr(ServerChecks.run, "__defaults__", (86_400,))
@@ -154,10 +161,23 @@ async def test_a_server_that_comes_back_without_syncing_is_reported_at_once(
         async with jetstream_cluster(tmp_path, nats.urls) as cluster:
             monitored(cluster, nats.servers[0].monitor_url)
             node = await cluster.start("a")
+            await node.append(1)
+            syncing = nats.servers[0].settings
             nats.kill()
             nats.servers[0].settings = "jetstream {}"
             nats.start()
             await eventually(lambda: str(node.node.findings()), containing("before they are on disk"))
+            await eventually(lambda: str(node.node.why_unavailable()), containing("before they are on disk"))
+            await eventually(partial(refusal_of_append, node), containing("Set `sync_interval: always`"))
+            assert await node.data("local") == [1]
+            assert str(node.node.findings()).count("before they are on disk") == 1
+
+            nats.kill()
+            nats.servers[0].settings = syncing
+            nats.start()
+            await eventually(lambda: node.node.why_unavailable() is None)
+            await node.append(3)
+            assert await node.data() == [1, 3]
 
 
 async def test_a_node_starts_while_a_server_is_down_if_that_server_has_a_monitor(tmp_path: Path) -> None:
