@@ -26,7 +26,7 @@ def test_a_damaged_report_is_refused_or_can_be_listed():
             report = parse_report("".join(header))
         except InvalidRequest:
             continue
-        registry = with_sender(registry, report, "token", has_sent=random.random() < 0.5)
+        registry = with_sender(registry, report, "token", has_receipt=random.random() < 0.5)
         key = key_of(report, "token")
         records[key] = with_tally(records.get(key, Record(key)), report, report.tally, None)
     listed = site_list("main", "history", [(sender, records[key]) for key, sender in registry.items()])

@@ -42,7 +42,7 @@ class Sites:
         # Without this, the sites that connect at once would keep making each other's saves fail.
         self._changing = asyncio.Lock()
 
-    async def admit(self, report: Report | None, token: str, *, has_sent: bool) -> None:
+    async def admit(self, report: Report | None, token: str, *, has_receipt: bool) -> None:
         """Enter the sender of a request into the registry. Raises AlreadyExists if it is refused, InvalidRequest."""
         key = key_of(report, token)
         known = (await self._registry()).value.get(key)
@@ -53,7 +53,15 @@ class Sites:
         if report is None:
             await self._change(partial(with_unknown, token=token))
             return
-        registry = await self._change(partial(with_sender, report=report, token=token, has_sent=has_sent))
+        registry = await self._change(
+            partial(with_sender, report=report, token=token, has_receipt=has_receipt)
+        )
+        if registry[key].restored_from:
+            raise AlreadyExists(
+                "this store was restored from the backup of another site, whose events would be stored twice. "
+                "Start a new site empty. To send from this store anyway, add --merge",
+                prefix=report.prefix,
+            )
         if registry[key].state == "refused":
             whose = f"the prefix {report.prefix!r}" if report.prefix else "the streams without a prefix"
             raise AlreadyExists(

@@ -118,6 +118,47 @@ async def test_a_refusal_ends_when_the_store_takes_its_own_prefix(fleet):
     assert (await fleet.findings(), [each["name"] for each in await fleet.sites()]) == ({}, ["k1/", "k2/"])
 
 
+@pytest.mark.parametrize("start", ["now", "beginning"])
+async def test_a_site_that_starts_from_anothers_backup_is_refused_until_its_output_merges(fleet, start):
+    first, second = await fleet.sending_site(sales=1), await fleet.site("k2/", starts=False)
+    await first.link.cut()
+    await first.sell()
+    await second.start(await first.back_up())
+    await second.connect(start=start)
+    assert "backup of 'k1/'" in (await fleet.finding(REFUSED, "k2/"))["what"]
+    await first.reconnect()
+    assert (len(await fleet.events("k1/*")), await fleet.events("k2/*")) == (4, [])
+    assert "--merge" in await printed(second, "output", "list")
+    await command("output", "set", "out", "--merge", "--url", second.http.url)
+    await second.sent()
+    assert await fleet.findings() == {}
+
+
+async def test_a_restored_site_may_take_another_prefix_once_it_has_reported_under_its_own(fleet):
+    site = await fleet.sending_site(sales=1)
+    await site.start(await site.back_up())
+    await fleet.finding(REPLACED)
+    await site.sent()
+    await site.connect(prefix="k2/", start="now")
+    await site.sell()
+    await site.sent()
+    assert len(await fleet.events("k2/*")) == 2
+
+
+async def test_a_copy_that_has_sent_under_its_own_prefix_continues_although_it_is_not_listed(fleet):
+    first, second = await fleet.sending_site(sales=1), await fleet.site("k2/", starts=False)
+    await first.link.cut()
+    await second.start(await first.back_up())
+    await second.connect(start="now", merge=True)
+    await second.sell()
+    await second.sent()
+    await second.link.cut()
+    await command("output", "set", "out", "--unset", "merge", "--yes", "--url", second.http.url)
+    await command("site", "forget", "k2/", "--url", fleet.centre.http.url)
+    await second.reconnect()
+    assert await fleet.findings() == {}
+
+
 async def test_a_forgotten_site_frees_its_prefix_and_an_output_that_has_sent_continues(fleet):
     first = await fleet.sending_site(sales=1)
     await command("site", "forget", "k1/", "--url", fleet.centre.http.url)

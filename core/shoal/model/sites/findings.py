@@ -74,7 +74,14 @@ def _of_site(store: str, name: str, listed: Sequence[Listed]) -> Iterator[Findin
         )
         remedy = f"The site may also lack events that this store has: see `shoal manual operate/sites`. Run {dismiss}"
         yield finding("site-replaced", "warning", what, remedy, after=time)
-    if any(each.state == "refused" for each in senders):
+    if original := next((each.restored_from for each in senders if each.restored_from), None):
+        what = f"sends from a store that is refused, because it was restored from a backup of {original!r}"
+        remedy = (
+            "Start that site empty, or give its output --merge if the backup's events may be stored twice. "
+            f"If the output is gone, run {dismiss}"
+        )
+        yield finding("site-refused", "warning", what, remedy)
+    elif any(each.state == "refused" for each in senders):
         what = "sends from a store that is refused, because the prefix belongs to another store"
         remedy = (
             "Give that output its own --prefix, or --merge if its store replaces the other. "

@@ -42,6 +42,8 @@ class Sender(msgspec.Struct, frozen=True, omit_defaults=True):
     """Set if a copy of its store, or an unrelated store, uses the prefix too, although nobody has asked for that."""
     missing_after_us: int | None = None
     """What the site has said about a former store that the registry does not know."""
+    restored_from: str | None = None
+    """The name of another site, if the sender is refused because it was restored from that site's backup."""
 
     @property
     def name(self) -> str:
@@ -91,10 +93,10 @@ def with_unknown(registry: Registry, token: str) -> Registry:
     return {**registry, key: Sender(_free_slot(registry), token)}
 
 
-def with_sender(registry: Registry, report: Report, token: str, *, has_sent: bool) -> Registry:
+def with_sender(registry: Registry, report: Report, token: str, *, has_receipt: bool) -> Registry:
     """Return the registry after a request. The sender's `state` says whether it is refused. Raises InvalidRequest.
 
-    `has_sent` says that the output has sent to this store before, although the registry may not know that.
+    `has_receipt` shows that the output has sent here under its present prefix, although the registry may not know that.
     """
     key = key_of(report, token)
     known = registry.get(key)
@@ -119,10 +121,12 @@ def with_sender(registry: Registry, report: Report, token: str, *, has_sent: boo
         )
     slot = _free_slot(others) if known is None else known.slot
     new = Sender(slot, token, report.prefix, report.origin, report.history, report.output, report.merges)
+    if not (report.merges or has_receipt) and (original := _original_of(others, report)):
+        return {**others, key: replace(new, state="refused", restored_from=original.name)}
     neighbours = _neighbours(others, key, report)
     is_stranger = bool(neighbours) and all(each.origin != report.origin for each in neighbours.values())
     if is_stranger and not report.merges:
-        if not has_sent:
+        if not (has_receipt or report.continues):
             return {**others, key: replace(new, state="refused")}
         if not all(each.merges for each in neighbours.values()):
             new = replace(new, shares_with="other")
@@ -136,6 +140,16 @@ def with_sender(registry: Registry, report: Report, token: str, *, has_sent: boo
     if not replaced:
         new = replace(new, missing_after_us=report.missing_after_us)
     return {**others, **replaced, key: new}
+
+
+def _original_of(registry: Registry, report: Report) -> Sender | None:
+    """Return the site from whose backup the sender was restored, if the sender first appears under another prefix.
+
+    The backup's events belong to that site, and would be stored a second time under the new prefix.
+    """
+    related = [each for each in registry.values() if each.origin == report.origin and each.state != "refused"]
+    is_known = any(each.prefix == report.prefix or each.history == report.history for each in related)
+    return related[0] if related and not is_known else None
 
 
 def _neighbours(registry: Registry, key: str, report: Report) -> dict[str, Sender]:
