@@ -65,7 +65,8 @@ MESSAGES = {
         },
     ),
     "Victron": ("Voltage", "N/0000000000e1/battery/512/Dc/0/Voltage", {"value": 12.5}),
-    "Signal K": (
+    "Signal K": ("Voltage", "vessels/self/electrical/batteries/house/voltage", 12.5),
+    "Signal K, as deltas": (
         "Voltage",
         "signalk/delta",
         {
