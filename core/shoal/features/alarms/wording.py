@@ -7,6 +7,7 @@ shows for it. With `field.words` of {"ON": "open", "OFF": "closed"}, the reading
 
 from __future__ import annotations
 
+import re
 from typing import Final, NamedTuple
 
 import msgspec
@@ -20,6 +21,9 @@ from shoal.sensors.states import stored_text
 _NAMED_STATES: Final = 6
 _OUT_OF_REACH: Final = {"offline": {"offline", "online"}, "unknown": {"unknown"}}
 """The words that a gateway sends in place of a state, each with the texts of `equals` for which it is a state."""
+_ONE_OF_TWO: Final = frozenset({"on", "off", "open", "closed", "locked", "unlocked", "true", "false"})
+"""The states whose opposite is no fault. A machine that is `jammed` may well go on to the state `error`."""
+_FAULT: Final = re.compile(r"(?<![a-z])(?:err|error|fail|failed|failure|fault|timeout)(?![a-z])")
 
 
 class Wording(NamedTuple):
@@ -55,7 +59,10 @@ def judge(condition: ValueCondition, value: object, wording: Wording) -> tuple[b
 def is_out_of_reach(value: object, wanted: str | None = None) -> bool:
     """Return whether a value only says that the sensor cannot be asked, and the alarm is not about just that."""
     word = value.casefold() if isinstance(value, str) else ""
-    return word in _OUT_OF_REACH and (wanted or "").casefold() not in _OUT_OF_REACH[word]
+    state = (wanted or "").casefold()
+    if word in _OUT_OF_REACH:
+        return state not in _OUT_OF_REACH[word]
+    return state in _ONE_OF_TWO and _FAULT.search(word) is not None
 
 
 def in_past_tense(message: str) -> str:

@@ -239,6 +239,9 @@ async def test_a_door_that_cannot_be_asked_stays_open(shop, word, restarts):
         ("unknown", "idle", True),
         ("jammed", "error", True),
         ("jammed", "unknown_paper", True),
+        ("open", "error", False),
+        ("ON", "Sensor_Fault", False),
+        ("on", "default", True),
     ],
 )
 async def test_a_word_that_the_alarm_is_about_is_a_state(shop, equals, then, ends):
