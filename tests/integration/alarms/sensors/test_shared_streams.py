@@ -91,9 +91,10 @@ async def test_hiding_the_tile_ends_the_warning_also_for_a_named_stream(plant):
         assert len(await surveyed(plant, 1)) == (not hidden)
 
 
-async def test_a_stream_without_an_input_gets_only_a_note(plant):
-    (found,) = await warned(plant, "t", [{"node": n, "t": 1} for n in PAIR], through_input=False)
-    assert found.level == "info"
+@pytest.mark.parametrize(("field", "level"), [("temperature", "warning"), ("t", "info")])
+async def test_a_stream_without_an_input_gets_a_warning_only_for_a_field_of_sensors(plant, field, level):
+    (found,) = await warned(plant, field, [{"node": n, field: 1} for n in PAIR], through_input=False)
+    assert found.level == level
 
 
 def orders(make):

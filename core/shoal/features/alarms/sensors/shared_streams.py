@@ -47,6 +47,7 @@ class _Shared(NamedTuple):
     names: tuple[str, ...]
     input: Parting | None
     searched: int
+    is_measured: bool
 
 
 @dataclasses.dataclass(slots=True)
@@ -206,7 +207,7 @@ class SharedStreams:
         known.constant = {path: names[0] for path, names in evidence.columns.items() if len({*names}) == 1}
         known.settled = frozenset()
         known.searched_changes = changes
-        known.shared = await self._advice(event, evidence.columns, readings, searched)
+        known.shared = await self._advice(event, evidence, readings, searched)
         # No further search can part these sensors any more finely. If they turn out to be none, a survey notices that.
         is_advised = known.shared and searched < _SEARCHED_EVENTS and not known.is_hidden
         is_parted = evidence.columns.keys() <= {*known.constant, *known.found}
@@ -218,11 +219,12 @@ class SharedStreams:
     async def _advice(
         self,
         last: Event,
-        columns: Mapping[FieldPath, Sequence[str]],
+        evidence: Evidence,
         readings: Sequence[Names],
         searched: int,
     ) -> _Shared | None:
         """Say how to give each sensor its own stream, if they clearly take turns."""
+        columns = evidence.columns
         turns = {path: found for path, names in columns.items() if (found := take_turns(path, names))}
         if not turns:
             return None
@@ -238,7 +240,7 @@ class SharedStreams:
         # Events that each have an id of their own are records, such as orders, unless they come through an input.
         if source is None and ids and len({*ids}) == len(ids):
             return None
-        return _Shared(fields, (*turns[fields[0]][:_SHOWN_NAMES],), source, searched)
+        return _Shared(fields, (*turns[fields[0]][:_SHOWN_NAMES],), source, searched, evidence.is_measured)
 
     async def _read_page(self, stream_id: str, start: int | None, fields: Sequence[str]) -> _Page:
         """Read the names that come with any of `fields`, from version `start` backward."""
@@ -271,9 +273,9 @@ class SharedStreams:
         }
 
     @property
-    def concern_input(self) -> bool:
-        """Whether an input fills any of the shared streams."""
-        return any(each.input for each in self._advised().values())
+    def are_of_sensors(self) -> bool:
+        """Whether any of the shared streams certainly has sensors, and not the hosts or nodes of a program."""
+        return any(each.input or each.is_measured for each in self._advised().values())
 
     def warning(self) -> str | None:
         """Describe one of the shared streams, preferably an input's."""
@@ -309,7 +311,7 @@ def _parting(paths: Sequence[FieldPath], readings: Sequence[Names]) -> tuple[Fie
 
 def _warning(shared: Mapping[str, _Shared], field: str) -> str:
     stream_id = min(shared, key=lambda each: (shared[each].input is None, each))
-    paths, names, source, _ = shared[stream_id]
+    paths, names, source, *_ = shared[stream_id]
     more = f" and {len(shared) - 1:,} more" if len(shared) > 1 else ""
     if source and source.template:
         how = f"by setting {short(source.input)} again, with"
