@@ -47,6 +47,10 @@ _OF_STREAMS: Final = {
         "the original has deleted these streams and begun them again, but this store still has their earlier events. "
         "Delete them, and repeat the import with --reuse-ids"
     ),
+    "other_times": (
+        "this store has ids of these streams at other times, and those events were skipped as repeats. If the file is "
+        "of another site or card, import it with another prefix"
+    ),
 }
 
 
@@ -65,6 +69,7 @@ def difference_fields(found: Differences) -> dict[str, list[str]]:
         "unverified": sorted(found.unverified - found.renumbered),
         "without_beginning": sorted(found.without_beginning),
         "with_deleted_events": sorted(found.with_deleted_events),
+        "other_times": sorted(found.other_times),
     }
     return {name: value for name, value in fields.items() if value}
 

@@ -134,7 +134,7 @@ async def test_only_the_stream_whose_new_name_is_too_long_is_refused(centre, fil
 
 @pytest.mark.parametrize("options", [ADD, REMOVE])
 async def test_system_streams_are_left_out_as_without_a_prefix(new, file, options):
-    write(file, "$retention", "k1/till")
+    write(file, "$retention", "till" if options is ADD else "k1/till")
     said = await imported(new, file, *options)
     assert (said["stored"], said["left_out"]) == (1, 1)
 
@@ -313,8 +313,25 @@ async def test_an_own_id_of_a_replaced_card_is_not_taken_for_a_repeat(site, cent
     await sell(site, 1, own_ids=True)
     await site.shoal("export", file)
     assert "at another time" in (await refused(centre, file, *ADD))["k1/till"]
-    assert (await imported(centre, file, *ADD, "--no-snapshot"))["already_there"] == 1
+    report = await imported(centre, file, *ADD, "--no-snapshot")
+    assert (report["already_there"], report["other_times"]) == (1, ["k1/till"])
+    assert "at other times" in await centre.shoal("import", file, *ADD, "--no-snapshot")
     assert (await imported(centre, file, "--add-prefix", "k1-new/"))["stored"] == 1
+
+
+async def test_a_prefix_is_doubled_only_on_request(centre, file):
+    write(file, "k1/till", "k1/door", "$retention")
+    assert "--remove-prefix k1/ --add-prefix k1/k1/" in await centre.shoal("import", file, *ADD, code=2)
+    assert await names(centre) == []
+    await centre.shoal("import", file, *REMOVE, "--add-prefix", "k1/k1/")
+    assert await names(centre) == ["k1/k1/door", "k1/k1/till"]
+
+
+@pytest.mark.parametrize("streams", [(), ("k1/door", "till")])
+async def test_a_file_in_which_not_every_stream_has_the_prefix_gets_it(centre, file, streams):
+    write(file, *streams)
+    await centre.shoal("import", file, *ADD)
+    assert await names(centre) == [f"k1/{name}" for name in streams]
 
 
 async def test_a_generated_id_is_a_repeat_although_its_time_was_corrected(shared_node, site, centre, file):

@@ -23,6 +23,8 @@ class Differences:
         """The streams that lack their first events, although the store has no record of that."""
         self.with_deleted_events: set[str] = set()
         """The streams that still have events which the original has deleted."""
+        self.other_times: set[str] = set()
+        """The streams whose events count as known by their ids, although the store has them at other times."""
         self.not_kept: set[NotKept] = set()
         # The order differs if a new event came, in the original, before one that the store had already. These are
         # positions in the original: the lowest of this file's new events, the highest of those, and the highest of all

@@ -24,12 +24,14 @@ class _Oldest(NamedTuple):
 class Overlaps:
     """Examines one file. For each batch, pass its `first_lines` to `look_up`, and then all its lines to `compare`."""
 
-    def __init__(self, streams: Streams, *, compares_times: bool) -> None:
+    def __init__(self, streams: Streams, *, refuses_other_times: bool) -> None:
         self.begins_at: dict[str, int] = {}
         """For each stream that begins later in the store than in the file, the file's version of that event."""
         self.refused: dict[str, str] = {}
+        self.other_times: set[str] = set()
+        """The streams that were accepted, although the file has the store's first event at another time."""
         self._streams = streams
-        self._compares_times = compares_times
+        self._refuses_other_times = refuses_other_times
         self._seen = LastVersions()
         self._sought: dict[str, _Oldest] = {}
         """The store's first event of each stream, until the file has shown it."""
@@ -63,11 +65,14 @@ class Overlaps:
             # A new card counts its orders from 1 again. A store would skip their events as repeats, as it compares no
             # times. A UUID, which `pack` turns into bytes, is not used again, so its time was merely corrected.
             is_doubtful = oldest.clock_us != event.clock_us and isinstance(pack(event.event_id), str)
-            if is_doubtful and self._compares_times:
+            if is_doubtful and self._refuses_other_times:
                 self.refused[event.stream_id] = (
                     f"line {number}: the store has an event with the id {event.event_id!r} at another time, so the "
                     "file may be of another site or card. Import it with another prefix, or pass --no-snapshot if "
                     "only the time was corrected"
                 )
-            elif event.version > oldest.first_in_file:
+                continue
+            if is_doubtful:
+                self.other_times.add(event.stream_id)
+            if event.version > oldest.first_in_file:
                 self.begins_at[event.stream_id] = event.version

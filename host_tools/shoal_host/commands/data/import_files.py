@@ -118,7 +118,8 @@ def import_files(
 
     "renumbered" names the streams whose versions differ from the file's, "unverified" those whose earlier events
     may not be the original's. With --no-snapshot, "without_beginning" names those that lack their first events but
-    look whole, and "with_deleted_events" those that still have events which the original has deleted.
+    look whole, "with_deleted_events" those that still have events which the original has deleted, and "other_times"
+    those of a renamed file whose events were skipped although the store has their ids at other times.
     "not_kept" lists what else differs: unselected, deletes, removed_names, order or appends.
     With --add-prefix, "older" counts for each stream the events that were left out because they precede the store's.
     """
