@@ -240,7 +240,12 @@ class Delivery:
     def handed_out(self) -> set[int]:
         """The positions of the events that are in flight, or whose ack or skip is not replicated yet."""
         self._split_ranges()
-        return {item.position for item in self._window if item.state == LEASED} | self._changes.finished()
+        return {item.position for item in self._window if item.state == LEASED} | self.finished()
+
+    def finished(self) -> set[int]:
+        """The positions of the events whose ack or skip is not replicated yet."""
+        self._split_ranges()
+        return self._changes.finished()
 
     def is_settled(self, position: int) -> bool:
         """Whether the event at `position` is acknowledged, skipped or parked, even if not yet durably."""
