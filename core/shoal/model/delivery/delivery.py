@@ -680,12 +680,10 @@ class Delivery:
                         item, f"behind the failing event at position {position}", joins=True
                     )
 
-    def skip_failing(self, position: int | None) -> int:
-        """Discard the event at `position` if it has failed, or else all that keep failing. Return how many."""
+    def skip_failing(self, position: int) -> int:
+        """Discard the event at `position` if it has failed. Return 1, or 0 if it has not."""
 
         def is_meant(at: int, failures: int, forgiven: int = 0) -> bool:
-            if position is None:
-                return failures - forgiven >= HOLDING_FAILURES
             # A new leader forgives a replay all its failures, so those from before count too if there were several.
             return at == position and (failures > forgiven or failures >= HOLDING_FAILURES)
 
