@@ -113,6 +113,25 @@ async def test_a_failing_event_stops_going_alone_once_a_new_leader_has_delivered
             assert positions(await store.subscriptions.pull("sub")) == [*range(1, store.head + 1)]
 
 
+@pytest.mark.parametrize("ordered", [True, False])
+async def test_an_ack_by_position_leaves_the_events_that_the_program_got_before_its_restart(
+    tmp_path, ordered
+):
+    async with running_node(tmp_path) as node, shoal.connect(node.url) as restarted:
+        for stream_id in "abcd":
+            await node.append(stream_id, 1)
+        async with shoal.connect(node.url) as crashed:
+            await crashed.subscriptions.create("all", None, "sub", ordered=ordered)
+            assert positions(await crashed.subscriptions.pull("sub", 2)) == [1, 2]
+        subscriptions = restarted.subscriptions
+        assert [positions(await subscriptions.pull("sub", 1)) for _ in range(2)] == [[3], [4]]
+        for _ in range(2):
+            assert await subscriptions.ack_through("sub", 4) == 0
+        await subscriptions.leave("sub", "default")
+        assert positions(await subscriptions.pull("sub")) == [1, 2]
+        assert await subscriptions.ack_through("sub", 2) == 4
+
+
 async def test_a_stream_continues_over_http_only_for_a_pull_that_has_got_the_last_response(tmp_path):
     async def pull(received=None):
         headers = {"Shoal-Received": received["lease"]} if received else {}

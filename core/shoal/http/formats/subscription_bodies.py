@@ -186,7 +186,8 @@ class Acks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Acknowledges processed events. Send exactly one of the fields.
 
     `position` acknowledges the delivered events up to that position, except those that wait for a requested retry or
-    behind one. It is refused where it could settle another consumer's events, as with any strategy but `single`.
+    behind one. It covers earlier pulls only if each later pull has had their last lease in `Shoal-Received`. It is
+    refused where it could settle another consumer's events, as with any strategy but `single`.
     """
 
     leases: _Leases | UnsetType = UNSET

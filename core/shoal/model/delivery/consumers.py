@@ -161,6 +161,11 @@ class Consumers:
         if consumer.receipt and received in (None, consumer.receipt):
             consumer.grant.series = consumer.series
 
+    def latest_series(self, name: str) -> list[object]:
+        """Return the series of the consumer's latest call, and that of its latest pull that has leased events."""
+        consumer = self._known.get(name)
+        return [] if consumer is None else [consumer.grant.series, consumer.series]
+
     def end_series(self) -> None:
         """Note that consumers may lack events that are leased to them."""
         for consumer in self._known.values():

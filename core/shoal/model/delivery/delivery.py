@@ -624,7 +624,7 @@ class Delivery:
                 self._transitions.fail(item, reason or "nacked by its consumer", pause_ms)
 
     def ack_through(self, position: int) -> None:
-        """Acknowledge the delivered events up to `position`.
+        """Acknowledge the events up to `position` that the caller has certainly received.
 
         Raises InvalidRequest if it is beyond the last one, or if the call could settle another consumer's events.
         """
@@ -644,7 +644,15 @@ class Delivery:
             raise _needs_leases(
                 f"consumer {self._last_consumer!r} has taken over from {self._former_consumer!r}"
             )
-        self._settle_all(each for each in items if each.consumer == self._last_consumer)
+        # The caller has received the event at `position`, and so all earlier grants of its series. Any other grant may
+        # have been in a lost response, or have gone to a run of the program that has crashed.
+        named = self._window.get(position)
+        if named is not None and named.taken:
+            received = [named.grant.series]
+        else:
+            received = self.consumers.latest_series(self._last_consumer)
+        own = (each for each in items if each.consumer == self._last_consumer)
+        self._settle_all(each for each in own if each.grant.series in received)
 
     def ack_items(self, items: Sequence[Item]) -> None:
         """Acknowledge delivered events atomically, regardless of which consumer holds them. Raises LeaseExpired."""

@@ -196,8 +196,9 @@ class Subscriptions(Protocol):
         """Acknowledge the delivered events up to `position`, and return the checkpoint.
 
         Events that wait for a requested retry, or behind one, are left out. So are replayed events, which need their
-        leases. Raises InvalidRequest if the position is beyond the delivered events, and where the call could settle
-        another consumer's events, as with any strategy but `single`.
+        leases, and events that the caller may not have received, such as those from before its restart. Raises
+        InvalidRequest if the position is beyond the delivered events, and where the call could settle another
+        consumer's events, as with any strategy but `single`.
         """
 
     async def ack_events(self, name: str, events: Sequence[tuple[str, int]]) -> int:
