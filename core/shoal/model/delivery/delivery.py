@@ -240,7 +240,12 @@ class Delivery:
     def handed_out(self) -> set[int]:
         """The positions of the events that are in flight, or whose ack or skip is not replicated yet."""
         self._split_ranges()
-        return {item.position for item in self._window if item.state == LEASED} | self._changes.finished()
+        return {item.position for item in self._window if item.state == LEASED} | self.finished()
+
+    def finished(self) -> set[int]:
+        """The positions of the events whose ack or skip is not replicated yet."""
+        self._split_ranges()
+        return self._changes.finished()
 
     def is_settled(self, position: int) -> bool:
         """Whether the event at `position` is acknowledged, skipped or parked, even if not yet durably."""
@@ -619,7 +624,7 @@ class Delivery:
                 self._transitions.fail(item, reason or "nacked by its consumer", pause_ms)
 
     def ack_through(self, position: int) -> None:
-        """Acknowledge the delivered events up to `position`.
+        """Acknowledge the events up to `position` that the caller has certainly received.
 
         Raises InvalidRequest if it is beyond the last one, or if the call could settle another consumer's events.
         """
@@ -639,7 +644,15 @@ class Delivery:
             raise _needs_leases(
                 f"consumer {self._last_consumer!r} has taken over from {self._former_consumer!r}"
             )
-        self._settle_all(each for each in items if each.consumer == self._last_consumer)
+        # The caller has received the event at `position`, and so all earlier grants of its series. Any other grant may
+        # have been in a lost response, or have gone to a run of the program that has crashed.
+        named = self._window.get(position)
+        if named is not None and named.taken:
+            received = [named.grant.series]
+        else:
+            received = self.consumers.latest_series(self._last_consumer)
+        own = (each for each in items if each.consumer == self._last_consumer)
+        self._settle_all(each for each in own if each.grant.series in received)
 
     def ack_items(self, items: Sequence[Item]) -> None:
         """Acknowledge delivered events atomically, regardless of which consumer holds them. Raises LeaseExpired."""
@@ -675,12 +688,10 @@ class Delivery:
                         item, f"behind the failing event at position {position}", joins=True
                     )
 
-    def skip_failing(self, position: int | None) -> int:
-        """Discard the event at `position` if it has failed, or else all that keep failing. Return how many."""
+    def skip_failing(self, position: int) -> int:
+        """Discard the event at `position` if it has failed. Return 1, or 0 if it has not."""
 
         def is_meant(at: int, failures: int, forgiven: int = 0) -> bool:
-            if position is None:
-                return failures - forgiven >= HOLDING_FAILURES
             # A new leader forgives a replay all its failures, so those from before count too if there were several.
             return at == position and (failures > forgiven or failures >= HOLDING_FAILURES)
 

@@ -196,8 +196,9 @@ class Subscriptions(Protocol):
         """Acknowledge the delivered events up to `position`, and return the checkpoint.
 
         Events that wait for a requested retry, or behind one, are left out. So are replayed events, which need their
-        leases. Raises InvalidRequest if the position is beyond the delivered events, and where the call could settle
-        another consumer's events, as with any strategy but `single`.
+        leases, and events that the caller may not have received, such as those from before its restart. Raises
+        InvalidRequest if the position is beyond the delivered events, and where the call could settle another
+        consumer's events, as with any strategy but `single`.
         """
 
     async def ack_events(self, name: str, events: Sequence[tuple[str, int]]) -> int:
@@ -266,6 +267,6 @@ class Subscriptions(Protocol):
     async def skip_parked(self, name: str, *, position: int | None = None) -> int:
         """Discard all parked events, or the one at `position`, except those being replayed. Returns how many.
 
-        In a subscription that retries without end, this also discards the events that hold up their streams: all that
-        have failed at least twice, or the one at `position` if it has failed.
+        In a subscription that retries without end, `position` may also name an event that has failed, and so holds up
+        its stream.
         """
