@@ -103,7 +103,6 @@ def broken(history: History) -> set[str]:
         ("protection", [scavenge(1, force=False), lost(1)]),
         ("protection", [pull(A0), answer("park", A0), scavenge(1, force=False), lost(1)]),
         ("protection", [("delete", None, {"stream": "a", "force": False}), lost(2)]),
-        ("protection", [pull(A0, A1), ("delete", None, {"stream": "a", "force": False}), LEAVE, lost(2)]),
         (
             "protection",
             [

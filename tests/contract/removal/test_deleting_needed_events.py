@@ -136,36 +136,11 @@ async def test_a_wrong_version_is_refused_at_once(store):
         await store.streams.delete("order", expected_version=0)
 
 
-async def test_a_leased_event_is_kept_for_its_retry(store, waits):
-    waits()
-    await order(store)
-    (event,) = await store.subscriptions.pull("invoices", 1, 5_000)
-    with pytest.raises(EventsNeeded, match="'invoices'"):
-        await store.streams.delete("order")
-    await store.subscriptions.nack("invoices", [event.lease], delay_ms=0)
-    assert await process(store) == [0]
-
-
 @pytest.mark.usefixtures("waits")
-@pytest.mark.parametrize("durability", ["durable", "lazy"])
-async def test_a_delete_goes_on_when_a_leased_event_is_acknowledged(store, monkeypatch, durability):
-    await order(store, ack_durability=durability)
-    (event,) = await store.subscriptions.pull("invoices", 1, 5_000)
-    async with waiting_delete(store, monkeypatch) as deleting:
-        await store.subscriptions.ack_leases("invoices", [event.lease])
-        await deleting
-    assert not await store.streams.exists("$retention")
-
-
-async def test_a_handler_does_not_wait_for_the_replay_that_it_handles(store, waits):
-    waits()
+async def test_a_leased_event_is_not_waited_for(store):
     await order(store)
-    (event,) = await store.subscriptions.pull("invoices", 1, 5_000)
-    await store.subscriptions.nack("invoices", [event.lease], "park")
-    await store.subscriptions.leave("invoices", "default")
-    await store.subscriptions.replay_parked("invoices")
-    async with store.subscriptions.subscribe("event_type", "paid", "invoices") as consumer:
-        await store.streams.delete((await anext(consumer)).stream_id)
+    assert await store.subscriptions.pull("invoices", 1, 5_000)
+    await store.streams.delete("order")
     assert not await store.streams.exists("order")
 
 

@@ -81,24 +81,24 @@ async def test_handlers_that_fail_still_finish_each_stream_in_order(store, worke
     assert [*handled.values()] == [[*range(5)]] * 3
 
 
+@pytest.mark.parametrize("position", [None, 1])
 @pytest.mark.parametrize("is_leased", [False, True])
-async def test_a_skip_discards_the_failing_event_and_not_those_behind_it(store, is_leased):
+async def test_a_skip_discards_the_failing_event_and_not_those_behind_it(store, position, is_leased):
     await append(store, 1, 2, 3)
     await store.subscriptions.create("all", None, "sub")
     await fail(store, 2)
     if is_leased:
         await pull(store, 3)
     assert await store.subscriptions.skip_parked("sub", position=2) == 0
-    assert await store.subscriptions.skip_parked("sub", position=1) == 1
+    assert await store.subscriptions.skip_parked("sub", position=position) == 1
     assert await checkpoint(store) == 1
     assert positions(await pull(store, 2)) == [2, 3]
 
 
-@pytest.mark.parametrize("failures", [1, 3])
-async def test_a_skip_without_a_position_spares_an_event_that_is_being_retried(store, failures):
+async def test_a_skip_of_everything_spares_an_event_that_has_failed_once(store):
     await append(store, 1)
     await store.subscriptions.create("all", None, "sub")
-    await fail(store, failures)
+    await fail(store, 1)
     assert await store.subscriptions.skip_parked("sub") == 0
     assert await store.subscriptions.skip_parked("sub", position=1) == 1
 
@@ -110,19 +110,8 @@ async def test_a_replay_that_keeps_failing_can_be_skipped(store):
     await store.subscriptions.replay_parked("sub")
     assert await store.subscriptions.skip_parked("sub") == 0
     await fail(store, 2)
-    assert await store.subscriptions.skip_parked("sub") == 0
-    assert await store.subscriptions.skip_parked("sub", position=1) == 1
+    assert await store.subscriptions.skip_parked("sub") == 1
     assert positions(await pull(store, 1)) == [2]
-
-
-async def test_a_limit_of_retries_lets_one_skip_discard_the_failing_events_of_many_streams(store):
-    await store.subscriptions.create("all", None, "sub")
-    for stream_id in ("a", "b"):
-        await append(store, 1, stream_id=stream_id)
-    await store.subscriptions.nack("sub", leases(await pull(store, 2)), delay_ms=0)
-    await store.subscriptions.update("sub", max_retries=0)
-    await fail(store, 2)
-    assert await store.subscriptions.skip_parked("sub") == 2
 
 
 async def test_a_loop_gets_a_nacked_event_again_before_those_that_it_had_already_fetched(store):

@@ -154,9 +154,7 @@ async def test_a_removed_event_is_lost_when_its_consumer_gives_it_back(store, cl
     await append(store, "aaaa" if how == "scavenge" else "aaa")
     done, *held = leases(await subscriptions.pull("sub", 3))
     await (
-        scavenge(store, force=True)
-        if how == "scavenge"
-        else store.streams.delete("a", force=True, hard=how == "erase")
+        scavenge(store, force=True) if how == "scavenge" else store.streams.delete("a", hard=how == "erase")
     )
     await subscriptions.ack_leases("sub", [done])
     assert await records(store) == []
@@ -186,7 +184,7 @@ async def test_an_event_that_is_deleted_between_its_lease_and_its_read_is_record
 
     async def delete_first(query, *arguments):
         if query is context.queries.events_at:
-            await store.streams.delete("a", force=True)
+            await store.streams.delete("a")
         return await read(query, *arguments)
 
     await append(store, "a")
@@ -202,7 +200,7 @@ async def test_a_node_that_stops_records_the_removed_events_in_flight(tmp_path):
         await store.subscriptions.create("event_type", "p", "sub")
         await append(store, "aa")
         await store.subscriptions.pull("sub")
-        await store.streams.delete("a", force=True)
+        await store.streams.delete("a")
     async with opened(small(tmp_path)) as node:
         assert await records(node.store("main")) == [Loss("sub", "a", 0, 1, events=2)]
 
@@ -210,7 +208,7 @@ async def test_a_node_that_stops_records_the_removed_events_in_flight(tmp_path):
 async def test_a_deleted_subscription_loses_nothing(store):
     await append(store, "a")
     await store.subscriptions.pull("sub")
-    await store.streams.delete("a", force=True)
+    await store.streams.delete("a")
     await store.subscriptions.unsubscribe("sub")
     await store.streams.losses.recorded()
     assert await records(store) == []

@@ -243,7 +243,7 @@ async def test_deleted_events_are_settled_even_if_the_redelivered_batch_is_cut(
     await subscriptions.create("all", None, "sub", strategy="round_robin")
     while await subscriptions.pull("sub", 12):
         pass
-    await node.store("main").streams.delete("gone", force=True)
+    await node.store("main").streams.delete("gone")
     await subscriptions.leave("sub", "default")
     assert await all_of(subscriptions) == list(range(3, 11))
     assert (await subscriptions.get("sub")).checkpoint == 13  # the record of the loss

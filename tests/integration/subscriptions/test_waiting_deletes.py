@@ -153,6 +153,5 @@ async def test_a_follower_refuses_and_lets_no_late_append_go_unchecked(tmp_path,
         with pytest.raises(EventsNeeded):
             await ours.streams.delete("order")
         assert (await follower.http.call("DELETE", "/v1/streams/order?wait_ms=0")).code == "events-needed"
-        (event,) = await theirs.subscriptions.pull("invoices", 1, 5_000)
-        await theirs.subscriptions.ack_leases("invoices", [event.lease])
+        assert await theirs.subscriptions.pull("invoices", 1, 5_000)
         assert (await follower.http.call("DELETE", "/v1/streams/order")).status == 204

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from tests.support.promises.facts import Facts, Finding, Violation, awaits
 from tests.support.promises.history import NEVER, Call
-from tests.support.promises.lives import Life
+from tests.support.promises.lives import Handout, Life
 
 
 def at_rest(facts: Facts, life: Life) -> Iterator[Finding]:
@@ -25,14 +25,27 @@ def at_rest(facts: Facts, life: Life) -> Iterator[Finding]:
 
 
 def protection(facts: Facts, life: Life) -> Iterator[Finding]:
-    """Only force removes an event that is not finished, unless the subscription's own time limit has passed."""
+    """Only force removes an event that is not finished, unless the subscription's own time limit has passed.
+
+    A delete also takes an event that a consumer has.
+    """
     if not life.removals or any(call["force"] for call in life.removals) or life.may_be_gone < facts.reset:
         return
     may_be_released = life.may_be_finished
     if (limit_ms := facts.options.retention_hold_max_ms) is not None:
         may_be_released = min(may_be_released, facts.history.after(life.append.began, limit_ms))
-    if life.gone_by < may_be_released:
+    may_be_leased = any(
+        each.pull.began < call.ended and call.began < min(each.revoked_by, _given_back_by(each))
+        for call in life.removals
+        if call.kind == "delete"
+        for each in life.handouts
+    )
+    if life.gone_by < may_be_released and not may_be_leased:
         yield "protection", "is removed without force while it is due or parked", life.removals[-1]
+
+
+def _given_back_by(handout: Handout) -> float:
+    return answer.ended if (answer := handout.did("retry", "park")) else NEVER
 
 
 def protection_of_states(facts: Facts, life: Life) -> Iterator[Finding]:

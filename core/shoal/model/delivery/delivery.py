@@ -240,12 +240,7 @@ class Delivery:
     def handed_out(self) -> set[int]:
         """The positions of the events that are in flight, or whose ack or skip is not replicated yet."""
         self._split_ranges()
-        return {item.position for item in self._window if item.state == LEASED} | self.finished()
-
-    def finished(self) -> set[int]:
-        """The positions of the events whose ack or skip is not replicated yet."""
-        self._split_ranges()
-        return self._changes.finished()
+        return {item.position for item in self._window if item.state == LEASED} | self._changes.finished()
 
     def is_settled(self, position: int) -> bool:
         """Whether the event at `position` is acknowledged, skipped or parked, even if not yet durably."""
@@ -688,10 +683,12 @@ class Delivery:
                         item, f"behind the failing event at position {position}", joins=True
                     )
 
-    def skip_failing(self, position: int) -> int:
-        """Discard the event at `position` if it has failed. Return 1, or 0 if it has not."""
+    def skip_failing(self, position: int | None) -> int:
+        """Discard the event at `position` if it has failed, or else all that keep failing. Return how many."""
 
         def is_meant(at: int, failures: int, forgiven: int = 0) -> bool:
+            if position is None:
+                return failures - forgiven >= HOLDING_FAILURES
             # A new leader forgives a replay all its failures, so those from before count too if there were several.
             return at == position and (failures > forgiven or failures >= HOLDING_FAILURES)
 

@@ -388,9 +388,9 @@ class Streams(Protocol):
         archives in the background.
 
         A soft delete waits up to 2.5 seconds for the subscriptions and outputs that still need the events, and then
-        raises EventsNeeded. A parked event causes that error at once. The call does not wait for projections, or
-        for the subscription whose handler makes it. With `force` or `hard`, it never waits, and subscriptions lose the
-        events. Also raises WrongExpectedVersion.
+        raises EventsNeeded. A parked event causes that error at once. The call does not wait for projections, for
+        leased events, or for the subscription whose handler makes it. With `force` or `hard`, it never waits, and
+        subscriptions lose the events. Also raises WrongExpectedVersion.
         """
 
     async def scavenge(

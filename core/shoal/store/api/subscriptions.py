@@ -267,6 +267,6 @@ class Subscriptions(Protocol):
     async def skip_parked(self, name: str, *, position: int | None = None) -> int:
         """Discard all parked events, or the one at `position`, except those being replayed. Returns how many.
 
-        In a subscription that retries without end, `position` may also name an event that has failed, and so holds up
-        its stream.
+        In a subscription that retries without end, this also discards the events that hold up their streams: all that
+        have failed at least twice, or the one at `position` if it has failed.
         """

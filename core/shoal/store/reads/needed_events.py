@@ -83,26 +83,20 @@ class Needed:
         return self.loss
 
     def outstanding(self) -> Iterator[tuple[int, bool]]:
-        """Yield the version of each undecided event that a removal may lose now, and whether it is parked.
-
-        That includes the events in flight, because their consumer may fail. Those do not count as parked.
-        """
-        delivery = self._delivery_of(self.state.name)
-        handed_out = self._handed_out()
-        finished = set() if delivery is None else delivery.finished()
-        for position, version in self._needed(self._undecided, finished):
-            yield version, position in self.parked and position not in handed_out
+        """Yield the version of each undecided event that a removal would lose now, and whether it is parked."""
+        for position, version in self._needed(self._undecided, self._handed_out()):
+            yield version, position in self.parked
 
     def _handed_out(self) -> set[int]:
         delivery = self._delivery_of(self.state.name)
         return set() if delivery is None else delivery.handed_out()
 
-    def _needed(self, events: Sequence[tuple[int, int]], excepted: set[int]) -> Iterator[tuple[int, int]]:
+    def _needed(self, events: Sequence[tuple[int, int]], handed_out: set[int]) -> Iterator[tuple[int, int]]:
         reached = self.reached
         settled = {*self.state.settled}
         for position, version in events:
             is_due = position > reached and position not in settled
-            if position not in excepted and (is_due or position in self.parked):
+            if position not in handed_out and (is_due or position in self.parked):
                 yield position, version
 
     def _decide(self, events: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:

@@ -429,12 +429,12 @@ async def replay(call: Call, query: bodies.Replay) -> web.StreamResponse:
     "POST",
     f"{_ONE}/parked/skip",
     "append",
-    "Skip parked events, or one that holds up its stream",
+    "Skip parked events, and those that hold up their streams",
     Response("The number of skipped events", Skipped),
     by_leader=True,
 )
 async def skip(call: Call, query: bodies.Skip) -> web.StreamResponse:
-    """Discard parked events that are not being replayed. `position` may also name one that is retried without end."""
+    """Discard parked events, and those that are retried without end. Other replayed events are not affected."""
     if await call.body():
         raise InvalidRequest(
             "a skip request must not have a body; to skip one event, pass ?position=", pointer=""
