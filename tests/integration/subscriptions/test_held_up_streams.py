@@ -150,7 +150,8 @@ async def test_a_stream_continues_over_http_only_for_a_pull_that_has_got_the_las
         assert [each["position"] for each in (first, second, third)] == [1, 2, 3]
 
 
-async def test_a_stream_continues_after_a_refused_extension_but_not_after_a_lost_one(tmp_path, monkeypatch):
+@pytest.mark.parametrize("call", ["extend", "nack"])
+async def test_a_stream_continues_after_a_refused_call_but_not_after_a_lost_one(tmp_path, monkeypatch, call):
     async def lose(*_):
         raise Timeout("the response was lost")
 
@@ -159,11 +160,11 @@ async def test_a_stream_continues_after_a_refused_extension_but_not_after_a_lost
         await node.append("s", 1, 2, 3)
         held = await store.subscriptions.pull("sub", 1)
         with pytest.raises(InvalidRequest):
-            await store.subscriptions.extend("sub", ["no lease"])
+            await getattr(store.subscriptions, call)("sub", ["no lease"])
         assert positions(await store.subscriptions.pull("sub", 1)) == [2]
         monkeypatch.setattr(store.subscriptions, "_settle", lose)
         with pytest.raises(Timeout):
-            await store.subscriptions.extend("sub", leases(held))
+            await getattr(store.subscriptions, call)("sub", leases(held))
         assert await store.subscriptions.pull("sub", 1) == []
 
 

@@ -11,6 +11,7 @@ import random
 import shutil
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -197,7 +198,9 @@ class Simulation:
             self.settled.add(event.position)
         delay = self.rng.choice((None, 0, 500))
         self.trace.append(f"nack {consumer} {event.position} {action}")
-        await self._over_link(lambda: self._subscriptions.nack(NAME, [event.lease], action, delay, "no"))
+        nack = partial(self._subscriptions.nack, NAME, [event.lease], action, delay, "no")
+        if await self._over_link(nack) is None:
+            self.received.pop(consumer, None)  # as shoal's client does
 
     async def _crash(self) -> None:
         """A consumer loses the events that it held, with or without notifying the node."""
