@@ -26,6 +26,7 @@ from shoal.model.machine.commands import (
     ResetSubscription,
     Settle,
 )
+from shoal.store.streams import streams as local_streams
 from shoal.testing.clock import FakeClock
 from shoal.types import (
     ANY_VERSION,
@@ -64,6 +65,12 @@ def blocking_is_fine(nothing_blocks_the_loop):
     nothing_blocks_the_loop.deactivate()
     yield
     nothing_blocks_the_loop.activate()
+
+
+@pytest.fixture(autouse=True)
+def deletes_do_not_wait(monkeypatch):
+    """These subscriptions have no consumers, so a wait would only cost time."""
+    monkeypatch.setattr(local_streams, "DELETE_WAIT_MS", 0)
 
 
 new_events = st.builds(
@@ -120,7 +127,8 @@ subscribes = st.one_of(
         st.just(SubscriptionOptions(ordered=True)),
         st.sampled_from([[], ["ordered"]]),
     ),
-    names.map(lambda name: ChangeSelector("main", name, SubscriptionOptions(), [], selector=b"null")),
+    # Like every selector that the store accepts, this one is valid for the subscription, which may be a projection's.
+    names.map(lambda name: ChangeSelector("main", name, SubscriptionOptions(), [], selector=b"{ }")),
     st.builds(DeleteSubscription, st.just("main"), names, st.sampled_from([None, "all", "stream"])),
     st.builds(
         RecreateSubscription,

@@ -96,7 +96,8 @@ def _outdates(change: Redefinition, command: Command, known: Mapping[str, Subscr
         definition = Definition("projection", change.selector, "beginning")
     elif (state := known.get(change.name)) is None:
         return False
-    elif isinstance(change, ChangeSelector):
+    elif isinstance(change, ChangeSelector) and change.created_us in {None, state.created_us}:
+        # The selector of a former subscription with this name may be of another type.
         definition = replace(state.definition, selector=change.selector)
     else:
         definition = state.definition
