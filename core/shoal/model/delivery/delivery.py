@@ -356,14 +356,14 @@ class Delivery:
             # `queued` marks a redelivery, which need not wait for a rescan unless the subscription is ordered.
             if item is None or (self.scanned < item.position <= rescan_end and (ordered or not item.queued)):
                 break  # The rescan may still find events that must be delivered before this one.
-            # A timeout or a lost consumer counts as a failure only now, at the redelivery. That may park the event.
-            if item.pending_failure and self._transitions.count_failure(item):
-                continue
             if item.maybe_poison and self.in_flight and item.needs_isolation(self.options.max_retries):
                 self.blocked_by_isolation = not taken
                 # This possible poison event must wait until no other event is in flight. Stop here, so that later
                 # events do not overtake it.
                 break
+            # A timeout or a lost consumer counts as a failure only now, at the redelivery. That may park the event.
+            if item.pending_failure and self._transitions.count_failure(item):
+                continue
             self._take(item, grant)
             taken.append(item)
             if self._isolated is item:

@@ -193,7 +193,8 @@ class Item:
         # A *poison event* crashes the node whenever it is delivered. Delivering alone is slow, so a suspect may share
         # its first attempt with others, unless there are no retries and one failure would already park them all.
         # One with a `reason` has reached a consumer from this node. Its retries must not keep stopping other streams.
-        return self.maybe_poison and not self.reason and (self.failures > 0 or not max_retries)
+        has_failed = self.failures > 0 or bool(self.pending_failure)
+        return self.maybe_poison and not self.reason and (has_failed or not max_retries)
 
     def mark_nacked(self, reason: str) -> None:
         """Note that a consumer has rejected the event."""

@@ -187,6 +187,22 @@ def test_a_poison_event_is_parked_and_its_neighbours_are_not() -> None:
     assert bench.replica.state.checkpoint == 3
 
 
+def test_a_timeout_and_a_late_nack_are_one_failure_while_the_event_waits_to_go_alone() -> None:
+    bench = Bench("ab", max_retries=1, ack_timeout_ms=1_000)
+    bench.lease()
+    bench.restart()
+    assert bench.lease(count=1) == [1]
+    bench.later(600)
+    assert bench.lease(count=1) == [2]
+    bench.later(600)
+    assert bench.lease() == []
+    assert bench.delivery.blocked_by_isolation
+    bench.nack(1, delay_ms=0)
+    bench.settle()
+    assert bench.parked() == []
+    assert bench.lease() == [1]
+
+
 def test_without_retries_possible_poison_events_are_delivered_alone_from_the_start() -> None:
     bench = Bench("aa", max_retries=0)
     bench.lease()
