@@ -22,7 +22,7 @@ _NAMED_STATES: Final = 6
 _OUT_OF_REACH: Final = {"offline": {"offline", "online"}, "unknown": {"unknown"}}
 """The words that a gateway sends in place of a state, each with the texts of `equals` for which it is a state."""
 _ONE_OF_TWO: Final = frozenset({"on", "off", "open", "closed", "locked", "unlocked", "true", "false"})
-"""The states whose opposite is no fault. A machine that is `jammed` may well go on to the state `error`."""
+"""The states whose opposite is no fault. A machine that is `jammed` may well change to the state `error`."""
 _FAULT: Final = re.compile(r"(?<![a-z])(?:err|error|fail|failed|failure|fault|timeout)(?![a-z])")
 
 
