@@ -380,7 +380,7 @@ class Streams(Protocol):
     async def delete(
         self, stream_id: str, *, hard: bool = False, expected_version: int = ANY_VERSION, force: bool = False
     ) -> None:
-        """Delete a stream and its events. A stream that does not exist is no error.
+        """Delete a stream and its events. A stream that does not exist is no error, unless you expect a version.
 
         After a soft delete (the default), the stream can be appended to again, and its versions continue. The ids of
         its events are refused for 30 days. After a `hard` delete, the stream id can never be used again, even if

@@ -188,7 +188,7 @@ class Subscriptions(Protocol):
     async def ack_leases(self, name: str, leases: Sequence[str]) -> int:
         """Acknowledge the events with these leases atomically, and return the checkpoint.
 
-        An ack is accepted even after its lease has timed out. But if one of the events has been delivered again in the
+        An ack is accepted even after its lease has timed out. But if another consumer has got one of the events in the
         meantime, LeaseExpired is raised.
         """
 
