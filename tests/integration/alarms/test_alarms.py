@@ -15,6 +15,7 @@ from click.testing import CliRunner
 
 from shoal.errors import Timeout
 from shoal.features.alarms import fields, silence_probe, store_alarms
+from shoal.node.node import Dependencies
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.types import NO_STREAM, NewEvent
 from shoal_host.group import main
@@ -167,8 +168,8 @@ async def test_restarts_neither_lose_nor_repeat_notifications(tmp_path, hook):
 async def test_a_spike_that_was_not_evaluated_before_a_restart_is_reported_after_it(tmp_path, hook):
     async with running_node(tmp_path) as server:
         await set_alarm(server, "hot", HOT, hook.url)
-    # Open the node without its server, so that alarms are not evaluated yet.
-    async with opened(configured(tmp_path)) as node:
+    # Open the node without its server, so that alarms are not evaluated yet. A fake clock would make the spike late.
+    async with opened(configured(tmp_path), Dependencies()) as node:
         payloads = [b"\xff", [], {"celsius": 31}, {"celsius": 20}]
         await node.store("main").streams.append(
             "oven", NO_STREAM, [NewEvent("read", data) for data in payloads]

@@ -98,14 +98,32 @@ async def test_a_backlog_that_is_sent_again_is_not_told_again(shop):
 async def test_readings_of_over_a_day_ago_are_judged_only_in_order(shop):
     await shop.node.set(HOT, 600)
     old = [(ago + 1_440, data) for ago, data in hours((90, 60), last=1)]
-    assert states(await deliver(shop, old)) == ["firing", "over"]
+    assert await deliver(shop, old) == [
+        f"past: celsius in oven was 55, above 30, {LONGEST.replace('12-31', '12-30')}. The readings came late"
+    ]
     assert await deliver(shop, [(ago + 200, data) for ago, data in old]) == []
 
 
-async def test_a_sensor_whose_clock_is_behind_fires_although_it_keeps_sending(shop):
+@pytest.mark.parametrize("days", [3, 400])
+@pytest.mark.parametrize(("last", "expected"), [(20, ["past"]), (40, ["firing"])])
+async def test_the_history_of_a_new_stream_fires_only_by_its_last_reading(shop, days, last, expected):
+    await shop.node.set(HOT)
+    history = [
+        (days * 1_440 - 60 * hour, {"celsius": each}) for hour, each in enumerate([40, 20] * 3 + [last])
+    ]
+    assert states(await deliver(shop, history, size=2)) == expected
+
+
+async def test_a_brief_spike_is_told_although_the_sensors_clock_is_years_behind(shop):
+    await shop.node.set(HOT)
+    assert states(await deliver(shop, [(2e6, {"celsius": 40}), (2e6 - 0.01, {"celsius": 20})])) == ["past"]
+
+
+@pytest.mark.parametrize("ago", [60, 2e6])
+async def test_a_sensor_whose_clock_is_behind_fires_although_it_keeps_sending(shop, ago):
     await shop.node.set(HOT)
     told = [
-        each for _ in range(4) for each in await deliver(shop, [(60, {"celsius": 40})], pause_s=1, wait_s=0)
+        each for _ in range(4) for each in await deliver(shop, [(ago, {"celsius": 40})], pause_s=1, wait_s=0)
     ]
     assert states(told) == ["firing"]
 

@@ -85,7 +85,7 @@ async def test_readings_that_all_lie_in_the_past_are_evaluated_in_their_order(no
         await node.add("oven", value, ago_s=YEAR - 60 * minute)
         assert await node.after(5) == []
     await node.add("oven", 40, ago_s=YEAR - 900)
-    assert await node.after() == [FIRING]
+    assert await node.after(5) == [FIRING]
 
 
 @pytest.mark.parametrize(("minutes", "expected"), [(9, []), (10, ["past"])])
