@@ -102,6 +102,10 @@ include-name = "PUT /v1/alarms/{name}/mute"  # JSON Schema takes 1.0 for an inte
 checks.positive_data_acceptance.enabled = false
 
 [[operations]]
+include-name = "DELETE /v1/alarms/{name}/mute"  # `part` needs `subject`, which OpenAPI cannot say of parameters
+parameters."query.subject" = "oven"
+
+[[operations]]
 include-path-regex = "^/v1/tokens"  # a node without tokens refuses them
 checks.positive_data_acceptance.enabled = false
 
