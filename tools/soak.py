@@ -100,6 +100,7 @@ def run_round(chosen: LongSet, seed: int, limit_s: float | None = ROUND_LIMIT_S)
     environ = {
         **os.environ,
         **chosen.environ,
+        "HYPOTHESIS_PROFILE": "soak",  # The gate's profile always draws the same examples, and refuses a seed.
         "SHOAL_TEST_SEED": str(seed),
         "PYTHONHASHSEED": str(seed % 2**32),
     }

@@ -60,7 +60,6 @@ SETS: Final = (
         4,
         "every property test with new examples",
         ("-m", "hypothesis"),
-        {"HYPOTHESIS_PROFILE": "soak"},
         expected_s=150,
     ),
     LongSet(
