@@ -297,7 +297,9 @@ class LabCluster:
         await old.stop()
         number = self.nodes.index(old)
         self._places[number] = place
-        options = [*self._options(number), *(() if self.nats else ("--bootstrap-expect", "0"))]
+        options = self._options(number)
+        if not self.nats:
+            options[options.index("--bootstrap-expect") + 1] = "0"
         new = LabNode(place, options, self._died, self._session, keeps_journal=keeps_journal)
         new.token = old.token  # the node learns the cluster's tokens when it catches up
         self.nodes[number] = new
