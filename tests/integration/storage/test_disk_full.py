@@ -325,6 +325,20 @@ async def test_if_the_reserve_is_not_enough_the_node_stops_and_nothing_is_lost(t
         assert await again.store("main").streams.get_version("a") == 2
 
 
+async def test_a_node_that_stops_for_its_disk_lets_a_consumer_try_another_node(tmp_path, full):
+    node = await Node.open(small(tmp_path), dependencies=Dependencies(clock=FakeClock(), vfs=full.name))
+    store = node.store("main")
+    await store.subscriptions.create("stream", "a", "mail")
+    await store.streams.append("a", NO_STREAM, events(3))
+    await settle(node)
+    full.full = True
+    await commit(node)
+    with pytest.raises(ShuttingDown, match="the storage failed") as caught:
+        await store.subscriptions.parked("mail")
+    assert caught.value.retryable
+    await node.close()
+
+
 async def test_a_first_start_fails_if_the_disk_fills_up_during_bootstrap(tmp_path, monkeypatch):
     def no_space(_engine, level):
         if level > 1:

@@ -27,7 +27,7 @@ from typing import Any, TypeVar
 import apsw
 
 from shoal import telemetry
-from shoal.errors import DatabaseCorrupt, DiskFull, StorageError
+from shoal.errors import DatabaseCorrupt, DiskFull, ShuttingDown
 from shoal.model.machine.machine import StreamCut, StreamDeleted
 from shoal.model.machine.roll_ups import RollUpsChanged
 from shoal.raft.log import level_at
@@ -152,7 +152,7 @@ class Writer:
         self._worker.submit(partial(self._make_durable, done))
 
     async def checkpoint(self) -> Report:
-        """Like `make_durable`, but wait for the report. Raises StorageError after a database failure."""
+        """Like `make_durable`, but wait for the report. Raises ShuttingDown after a database failure."""
         return await run_job(self._worker, self._checkpoint)
 
     async def commit_and(self, job: Callable[[], T]) -> T:
@@ -179,7 +179,7 @@ class Writer:
     async def raise_file_level(self, level: int) -> None:
         """Durably record in the database files that opening them needs feature level `level`.
 
-        Raises DiskFull, DatabaseCorrupt, or StorageError after a database failure.
+        Raises DiskFull, DatabaseCorrupt, or ShuttingDown after a database failure.
         """
         await run_job(self._worker, partial(self._raise_file_level, level))
 
@@ -271,7 +271,8 @@ class Writer:
 
     def _unless_broken(self, job: Callable[[], T]) -> T:
         if self._broken is not None:
-            raise StorageError(f"the database failed; restart the node: {self._broken}")
+            # The node stops for this failure. The error is retryable, so that a client goes on at another node.
+            raise ShuttingDown(f"the storage failed: {self._broken}")
         return job()
 
     def _guarded(self, job: Callable[[], object], index: int | None = None) -> bool:
