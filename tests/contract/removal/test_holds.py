@@ -6,6 +6,7 @@ import pytest
 
 from shoal.errors import InvalidRequest
 from shoal.types import NO_STREAM, NewEvent
+from tests.support.fixtures.consumers import pull
 
 FORTY = [NewEvent(f"t{n}", {"n": n}, tags=[f"n{n}", "all"]) for n in range(40)]
 
@@ -60,9 +61,9 @@ async def test_a_parked_event_holds_its_own_stream_until_it_is_skipped(store):
 async def test_events_that_were_acknowledged_behind_an_open_one_are_not_held(store):
     await store.streams.append("slow", NO_STREAM, FORTY[:1])
     await store.streams.append("s", NO_STREAM, FORTY)
-    await store.subscriptions.create("event_pattern", "*", "mail")
-    events = await store.subscriptions.pull("mail", 100)
-    await store.subscriptions.ack_leases("mail", [each.lease for each in events[1:6]])
+    await store.subscriptions.create("event_pattern", "*", "sub")
+    events = await pull(store, 41)
+    await store.subscriptions.ack_leases("sub", [each.lease for each in events[1:6]])
     assert (await cut(store)).first_version == 5
 
 

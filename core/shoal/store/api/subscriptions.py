@@ -175,7 +175,7 @@ class Subscriptions(Protocol):
         With the strategy `single`, the first consumer receives all events until that consumer leaves. Raises NotFound,
         InvalidRequest, and AlreadyExists if a consumer with the same name has another call in flight.
 
-        The events of `busy_streams` are left for a later pull.
+        A pull can return fewer events than are waiting. The events of `busy_streams` are left for a later pull.
         """
 
     async def ack(self, stream_id: str, name: str, event_number: int) -> int:
