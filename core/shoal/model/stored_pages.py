@@ -11,9 +11,11 @@ from typing import Any, Final
 
 import msgspec
 
-from shoal.types import Event
+from shoal.types import JSON, Event
 
 STORED: Final = "application/vnd.shoal.stored+msgpack"
+ACCEPT_PAGE: Final = {"Accept": f"{STORED}, {JSON};q=0.9"}
+"""The header of a request whose sender can decode both forms."""
 
 StoredEvent = tuple[
     str, int, int, Any, str, int, bytes, str | None, bytes | None, str | None, bytes | None, int | None

@@ -15,7 +15,6 @@ from shoal.client import wire
 from shoal.client.http_messages import HttpRequest
 from shoal.client.http_request import HttpExchange
 from shoal.errors import StreamNotFound, Unavailable
-from shoal.types import JSON
 from shoal_host.admin.cluster_client import NodeResponse, views
 from shoal_host.admin.diagnosis import best_view
 from shoal_host.plug_test.ledger import Stored
@@ -95,7 +94,7 @@ class HttpNodes:
     async def read(self, url: str, stream: str, start: int) -> Page:
         """Read a page of the node's own copy."""
         params = {"from": str(start), "limit": "1000", "consistency": "local"}
-        request = HttpRequest("GET", f"/v1/streams/{stream}", params, headers={"Accept": JSON})
+        request = HttpRequest("GET", f"/v1/streams/{stream}", params)
         try:
             return await self._send(url, request, Page)
         except StreamNotFound:

@@ -25,7 +25,7 @@ from shoal.client import wire
 from shoal.client.http_messages import Response
 from shoal.errors import InternalError
 from shoal.model.event_json import ReadEvent
-from shoal.model.stored_pages import STORED, as_stored
+from shoal.model.stored_pages import ACCEPT_PAGE, STORED, as_stored
 from shoal.store.transfer.stream_records import LastVersions
 from shoal.types import Event, EventFilter, Query, QueryItem
 from shoal_host.group import main
@@ -153,7 +153,7 @@ async def test_a_page_has_the_same_events_in_its_stored_form_as_in_json(board: B
 async def test_a_page_in_json_is_still_understood(board: Board, monkeypatch: pytest.MonkeyPatch) -> None:
     """A proxy may replace the header `Accept`."""
     stored = await board.shoal("read", "s", "--json")
-    monkeypatch.setattr("shoal.client.http_request.STORED", "application/unknown")
+    monkeypatch.setitem(ACCEPT_PAGE, "Accept", "application/json")
     converted = counted(monkeypatch, ReadEvent, "event")
     assert await board.shoal("read", "s", "--json") == stored
     assert len(converted) == MANY
