@@ -271,7 +271,7 @@ class Writer:
 
     def _unless_broken(self, job: Callable[[], T]) -> T:
         if self._broken is not None:
-            # The node stops for this failure. The error is retryable, so that a client goes on at another node.
+            # The node stops for this failure. The error is retryable, so that a client continues at another node.
             raise ShuttingDown(f"the storage failed: {self._broken}")
         return job()
 
