@@ -32,7 +32,11 @@ class BatchSize:
         """
         self.events = max(1, min(len(rows), BATCH_EVENTS) // 2)
         # The events of one append share their timestamp.
-        if broke_off and rows[0][EPOCH_US] == rows[-1][EPOCH_US]:
+        last_append_at = next(at for at, row in enumerate(rows) if row[EPOCH_US] == rows[-1][EPOCH_US])
+        if last_append_at:
+            # A batch is extended to the end of an append, so a half that reaches into the last one is no smaller.
+            self.events = min(self.events, last_append_at)
+        elif broke_off:
             self._breaks += 1
             if self._breaks >= WHOLE_ATTEMPTS:
                 self.split_us = rows[0][EPOCH_US]

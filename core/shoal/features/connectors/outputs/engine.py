@@ -7,6 +7,7 @@ reads the output's subscription. Progress is saved after the target has responde
 
 A refusal comes with a *doubt* if its cause, such as a missing permission, might apply to every event. If a whole batch
 is refused in that way, nothing is parked until `_look_ahead` has found a later event that the target accepts.
+`Stall` decides about events on which the target fails without refusing them.
 
 A *keeper* is a target that is another shoal store. While `keeper.ledger` is set, it saves a *receipt* with each batch,
 which says how far the output has come. If that store is restored, the output continues from its receipt.
@@ -34,9 +35,10 @@ from shoal.errors import InvalidRequest
 from shoal.features.connectors.connector import ConnectorContext, ConnectorError
 from shoal.features.connectors.definitions import PORTS, OutputDefinition
 from shoal.features.connectors.outputs.batches import BATCH_EVENTS, BatchSize
-from shoal.features.connectors.outputs.courier import Courier
+from shoal.features.connectors.outputs.courier import Courier, Delivered
 from shoal.features.connectors.outputs.delivery import IS_OUTDATED, BatchOutdated
 from shoal.features.connectors.outputs.place import Place
+from shoal.features.connectors.outputs.stall import Stall
 from shoal.features.connectors.outputs.target import (
     BrokeOff,
     KeepsReceipts,
@@ -89,10 +91,11 @@ class Output:
         self._target: Target | None = None
         self._prepared = asyncio.Event()
         self._size = BatchSize()
+        self._stall = Stall()
         self._skipped = 0
         self._failures = 0
         self._sent_ahead: set[int] = set()
-        """The positions that the target has accepted in `_look_ahead`, and whose progress is not saved yet."""
+        """The positions that the target has accepted ahead of their turn, and whose progress is not saved yet."""
         self._warn_after_ms = 0
 
     async def run(self) -> None:
@@ -236,15 +239,10 @@ class Output:
                 # A replay does not advance the output, so it gets no receipt.
                 keeper.ledger = None if feed.is_replay(rows) else place.saved.ledger
                 await courier.state_tally(feed)
-            try:
-                refused, doubt, accepted, skipped = await courier.deliver(
-                    rows, self._sent_ahead, is_partial=feed.is_partial
-                )
-            except (Outage, WrongSetup, OSError, BatchOutdated) as error:
-                self._size.failed(rows, broke_off=isinstance(error, BrokeOff | OSError))
-                await feed.saved()
-                raise
-            self._size.succeeded()
+            if self._stall.wants_witness(rows):
+                await self._send_witness(feed, courier, rows)
+                return
+            refused, doubt, accepted, skipped = await self._deliver(feed, courier, rows)
             if confirm_at_s:  # A batch shows as well as a confirmation that the target is the same.
                 confirm_at_s = loop.time() + CONFIRM_S
             self._failures = 0
@@ -275,6 +273,31 @@ class Output:
             activity.succeeded(len(accepted) + len(early) - skipped)
             self._log_refusals(refused)
         await feed.saved()
+
+    async def _deliver(self, feed: OutputFeed, courier: Courier, rows: Sequence[Row]) -> Delivered:
+        """Send the next batch, or count it as refused if the target has shown that it fails only on these events."""
+        if self._stall.blames(rows):
+            reason = f"the target accepts later events, but always fails on this one: {self._stall.reason}"
+            delivered = Delivered({row[POSITION]: reason for row in rows}, None, set(), 0)
+        else:
+            try:
+                delivered = await courier.deliver(rows, self._sent_ahead, is_partial=feed.is_partial)
+            except Exception as error:
+                self._size.failed(rows, broke_off=isinstance(error, BrokeOff | OSError))
+                if self._definition.is_order_free and not isinstance(error, WrongSetup | BatchOutdated):
+                    self._stall.failed(rows, self._context.activity.safe(_reason(error)))
+                await feed.saved()
+                raise
+        self._size.succeeded()
+        self._stall = Stall()
+        return delivered
+
+    async def _send_witness(self, feed: OutputFeed, courier: Courier, rows: Sequence[Row]) -> None:
+        """Send a later append without saving progress, to learn whether the target fails only on `rows`."""
+        witness = self._stall.choose_witness(rows, await feed.look_ahead(BATCH_EVENTS))
+        if accepted := (await courier.deliver(witness, set(), bisects=False)).accepted:
+            self._sent_ahead |= accepted
+            self._stall.witness_accepted()
 
     async def _confirm(self, keeper: KeepsReceipts) -> None:
         """Have the target save a receipt for the position reached, and bring those under former names up to date."""
@@ -389,4 +412,4 @@ def _checked_url(definition: OutputDefinition, context: ConnectorContext) -> str
 
 
 def _reason(error: Exception) -> str:
-    return reason_for(error) if isinstance(error, OSError) else str(error)
+    return str(error) if isinstance(error, Outage | WrongSetup) else reason_for(error)
