@@ -6,11 +6,12 @@ import asyncio
 from itertools import count
 
 import pytest
+from msgspec.structs import replace
 
 from shoal.features.alarms.notify import ages, heartbeat, outbox
 from shoal.features.alarms.notify.outcome import Outcome
 from shoal.features.alarms.rules import AlarmRule, ProblemCondition
-from shoal.features.alarms.state import AlarmState, Notice
+from shoal.features.alarms.state import MAX_WAITING, AlarmState, Notice
 from shoal.features.alarms.views import notification_of
 from shoal.testing.clock import START_US, FakeClock
 from shoal.types import timestamp
@@ -307,3 +308,37 @@ def test_setting_the_clock_makes_nothing_late_and_losing_it_keeps_a_stored_time(
     when, inherited = waiting(clock), waiting(clock, is_inherited=True)
     clock.set_wall(HOUR_US, "unknown")
     assert (when(), inherited()) == ("", " (at 2027-01-01 00:00 UTC)")
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "has_room"),
+    [
+        ({HOOK: FAILED, PHONE: DELIVERED}, True),
+        ({MAIL: Outcome("partial", "450", reached=frozenset({"c@d"}))}, True),
+        ({HOOK: FAILED, PHONE: FAILED}, False),
+        ({HOOK: None, PHONE: DELIVERED}, False),
+    ],
+)
+async def test_news_that_can_wait_is_held_back_only_for_a_working_target_or_if_all_fail(
+    home, outcomes, has_room
+):
+    home.outcomes = outcomes
+    home.add("leak", *outcomes)
+    for number in range(MAX_WAITING // 2):
+        home.fire("leak", f"room-{number}")
+    await home.run(30)
+    state, made = home.alarms["leak"]
+    assert (max(state.waiting), made.has_room()) == (MAX_WAITING // 2, has_room)
+
+
+async def test_news_that_can_wait_does_not_displace_the_urgent_news_of_a_failing_target(home):
+    home.outcomes = {HOOK: DELIVERED}
+    home.add("leak", BROKER, HOOK)
+    home.fire("leak")
+    state, made = home.alarms["leak"]
+    for number in range(2 * MAX_WAITING):
+        made.wake()
+        state.queue(replace(home.notice(f"room-{number}"), state="past"))
+        await home.run(0)
+    assert len(home.got) == 1 + 2 * MAX_WAITING
+    assert [each.state for each in state.waiting_for(0)] == ["firing"] + ["past"] * (MAX_WAITING - 1)
