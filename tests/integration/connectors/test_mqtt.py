@@ -11,7 +11,7 @@ import pytest
 from shoal.errors import DiskFull, OutcomeUnknown, StreamTombstoned
 from shoal.features.connectors.connector import Activity, ConnectorContext, ConnectorError
 from shoal.features.connectors.definitions import InputDefinition, server_of
-from shoal.features.connectors.mqtt import inbox, link
+from shoal.features.connectors.mqtt import inbox, link, mapping, payloads
 from shoal.features.connectors.mqtt import input as mqtt_input
 from shoal.features.connectors.outputs.engine import create_target
 from shoal.features.connectors.outputs.target import Origin, WrongSetup
@@ -280,6 +280,32 @@ async def test_messages_that_cannot_be_stored_are_shown_and_the_others_continue(
     reasons = {each.subject: each.reason for each in counts.refusals}
     assert "1000000 bytes" in reasons["large"]
     assert "deleted permanently" in reasons["gone"]
+
+
+@both_versions
+async def test_bad_messages_that_keep_coming_or_are_repeated_hold_up_no_others(site, monkeypatch):
+    def data_of(payload, limits):
+        if payload == b"odd":
+            raise KeyError("a defect")
+        return payloads.data_of(payload, limits)
+
+    monkeypatch.setattr(mapping, "data_of", data_of)
+    await site.store.streams.append("home/gone", ANY_VERSION, [NewEvent("e", {})])
+    await site.store.streams.delete("home/gone", hard=True)
+    bad = [("odd", "odd"), ("gone", "1"), ("large", "x" * 200)]
+    async with site.running("#", max_message_bytes=100):
+        await site.cut_after_first_packet_id()
+        await asyncio.to_thread(site.broker.publish_all, [*bad, ("good", "0")])
+        assert await site.values() == [0]
+    site.cut = False
+    async with site.running("#", max_message_bytes=100) as connector:
+        for number in range(1, 4):
+            # These are more than the broker sends without an acknowledgement.
+            await asyncio.to_thread(site.broker.publish_all, [*bad * 10, ("good", str(number))])
+            assert await site.values() == [*range(number + 1)]
+        counts = await connector.status()
+    assert counts.lost == 3 + 3 * 30
+    assert "KeyError" in {each.subject: each.reason for each in counts.refusals}["odd"]
 
 
 @pytest.mark.slow

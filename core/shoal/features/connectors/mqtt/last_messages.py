@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from shoal.errors import StreamNotFound, StreamTombstoned
+from shoal.errors import DatabaseCorrupt, StreamNotFound, StreamTombstoned
 from shoal.features.connectors.connector import ConnectorContext
 from shoal.features.connectors.mqtt.mapping import Converted, unmarked
 from shoal.features.connectors.mqtt.packets import Message
@@ -201,7 +201,8 @@ async def _search(context: ConnectorContext, messages: Iterable[Converted]) -> d
         start = None
         count = 1
         searched = 0
-        with suppress(StreamNotFound, StreamTombstoned):
+        # Damage is a finding of its own. A message that cannot be compared is stored, even if that repeats it.
+        with suppress(StreamNotFound, StreamTombstoned, DatabaseCorrupt):
             while missing.total() and searched < _SEARCHED_EVENTS:
                 page = await context.store.streams.read_page(stream_id, start, count, "backward")
                 for each in page.events:
