@@ -27,7 +27,7 @@ from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import NO_SPACE
 from shoal.storage.disk.marked import MARKER, NotMounted, mounted_device
 from shoal.storage.disk.workers import Worker
-from shoal.store.common.archives import Archived, ArchiveUnavailable, ErasedStreams
+from shoal.store.common.archives import Archived, ArchiveUnavailable, ErasedStreams, StreamNotArchived
 from shoal.system.ownership import reason_of
 
 CHECK_S: Final = 3.0
@@ -177,7 +177,9 @@ class NodeArchives(Job):
             # test for that directly.
             if not isinstance(outcome, NotMounted):
                 archive.failure = _Failure(stream, why, self._loop.time())
-            raise self._unavailable(name, why)
+            if isinstance(outcome, NotMounted | TimeoutError):
+                raise self._unavailable(name, why)
+            raise StreamNotArchived(str(self._logged_finding(name, why)), archive=name)
         if archive.failure is not None and archive.failure.stream == stream:
             archive.failure = None
         if archive.failure is None and self._logged.pop(name, ""):
@@ -213,17 +215,22 @@ class NodeArchives(Job):
             _log.warning("%s", finding)
         return finding
 
-    async def problem(self, name: str) -> Finding | None:
+    async def problem(self, name: str, *, names: bool = False) -> Finding | None:
         why = await self._obstacle(name)
         archive = self._archives.get(name)
-        if archive and archive.failure and self._loop.time() - archive.failure.at_s <= FAILURE_REPORTED_S:
-            why = why or archive.failure.why
+        failure = archive.failure if archive and why is None else None
+        which = ""
+        if failure and self._loop.time() - failure.at_s <= FAILURE_REPORTED_S:
+            why = failure.why
+            store, stream_id = failure.stream
+            which = f", most recently for the stream {stream_id!r} of store {store!r}" if names else ""
         if why is None or archive is None:
             return why and self._logged_finding(name, why)
         # One lost disk should be one problem, however many directories are on it, so look for a shared cause. If that
         # search fails or hangs, `cause` is an exception, and the finding keeps its own cause.
         cause = await archive.checks.run(partial(self._cause, archive.directory.path), CHECK_S)
         found = self._logged_finding(name, why)
+        found = replace(found, what=found.what + which)
         if cause == "backup-failed":  # the next backup, which would say so, may be hours away
             found = replace(found, what=f"{found.what}, and backups need the same disk")
         return found.due_to(cause if isinstance(cause, str) else found.cause)
@@ -232,9 +239,10 @@ class NodeArchives(Job):
         """Name the first directory that has failed together with `path`, which may be that path itself. This blocks."""
         return next(cause for cause, other in self._by_cause.items() if _fail_together(path, other))
 
-    async def findings(self, *, names: bool) -> list[Finding]:  # noqa: ARG002 - no stream is named
+    async def findings(self, *, names: bool) -> list[Finding]:
         """Check every archive that is configured or that a policy names."""
-        found = await asyncio.gather(*map(self.problem, sorted({*self._archives, *self._needed()})))
+        archives = sorted({*self._archives, *self._needed()})
+        found = await asyncio.gather(*(self.problem(each, names=names) for each in archives))
         return [each for each in found if each is not None]
 
     async def close(self) -> None:

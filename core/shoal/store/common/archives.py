@@ -14,6 +14,10 @@ class ArchiveUnavailable(Unavailable):
     """An archive cannot be written now. `facts["archive"]` is its name."""
 
 
+class StreamNotArchived(ArchiveUnavailable):
+    """The write of one stream has failed, and the archive may still take those of other streams."""
+
+
 class Archived(NamedTuple):
     """Consecutive events of one stream, to be written to an archive.
 

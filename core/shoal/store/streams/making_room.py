@@ -16,6 +16,7 @@ from functools import partial
 from heapq import nlargest
 from typing import Any, NamedTuple
 
+from shoal.errors import ShoalError
 from shoal.model.machine.head import Head
 from shoal.model.machine.retention_policies import gives_way
 from shoal.store.pipeline.context import StoreContext
@@ -143,6 +144,8 @@ class RoomMaker:
         self._extra_bytes = extra_bytes
         self._failed: set[tuple[SpareEvents, str]] = set()
         """The streams that could not be shortened, as for lack of their archive."""
+        self._defect: Exception | None = None
+        """The first unexpected error of a stream, which is raised once other streams have stood in."""
 
     async def run(self) -> bool:
         """Return whether enough has gone."""
@@ -154,6 +157,8 @@ class RoomMaker:
                 await self._take(spares, override)
                 # Other streams must stand in for those that have failed, or that the list had no place for.
                 is_worth_a_look = len(self._failed) > failed or len(spares) == MOST_STREAMS
+        if self._defect is not None:
+            raise self._defect
         return self._wanted_bytes <= self._extra_bytes
 
     async def _largest(self, override: Override) -> list[Spare]:
@@ -191,9 +196,14 @@ class RoomMaker:
         while waiting and not batch.is_full and expected_bytes < self._wanted_bytes:
             spare, share_bytes = waiting.popleft()
             taken[spare.stream_id] = spare
-            with suppress(*OF_ONE_STREAM):
+            try:
                 removal = removals[spare.stream_id] = await store.removal(spare, share_bytes, override)
                 expected_bytes += (await batch.add(removal)).bytes
+            except ShoalError as error:
+                if not isinstance(error, OF_ONE_STREAM):
+                    raise
+            except Exception as error:  # noqa: BLE001 - `run` raises it
+                self._defect = self._defect or error
         results, errors = await batch.finish()
         records: dict[str, Overridden] = {}
         for done in (each for each in results if each.events):
@@ -212,6 +222,6 @@ class RoomMaker:
             _log.warning("store %s: %s", context.name, each)
             await record(context, OVERRIDDEN, each)
         self._failed.update(each.key for each in taken.values())
-        for error in errors.values():
-            if not isinstance(error, OF_ONE_STREAM):
-                raise error
+        for failure in errors.values():
+            if not isinstance(failure, OF_ONE_STREAM):
+                raise failure

@@ -7,7 +7,7 @@ hold up the others. A turn ends with a page of the search, or with a batch of re
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -16,7 +16,7 @@ from shoal.errors import DatabaseCorrupt, DiskFull, ShoalError, StreamNotFound, 
 from shoal.model.machine.outdated import Outdated
 from shoal.model.machine.retention_policies import archives_of, gives_way
 from shoal.model.machine.subscriptions import SubscriptionState
-from shoal.store.common.archives import ArchiveUnavailable
+from shoal.store.common.archives import ArchiveUnavailable, StreamNotArchived
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.retention_holds import last_selected
 from shoal.store.reads.stream_reads import read_page
@@ -86,7 +86,8 @@ class _Pass:
 class Round:
     """One round of a store's policies.
 
-    `held` outlives the round. It has the streams whose old events a subscription needs.
+    `held` and `suspects` outlive the round. `held` has the streams whose old events a subscription needs. `suspects`
+    has those at which a whole archive has failed. They go last, in case their own write is what makes it hang.
     """
 
     def __init__(
@@ -95,13 +96,18 @@ class Round:
         streams: LocalStreams,
         near: NearLimits,
         held: dict[str, Hold],
+        suspects: set[str],
     ) -> None:
         self._context = context
         self._streams = streams
         self._near = near
         self._held = held
+        self._suspects = suspects
+        self._postponed: dict[RetentionPolicy, dict[str, StreamInfo]] = {}
         self._removed = 0
         self._failed_archives: set[str] = set()
+        self._defect: Exception | None = None
+        """The first unexpected error of a stream, which is raised once the other streams have had their turn."""
         self._nearly_due: dict[RetentionPolicy, dict[str, StreamInfo]] = {}
 
     async def run(self, pause_after: Callable[[float], float]) -> int:
@@ -132,11 +138,21 @@ class Round:
                 await each.turns.aclose()
         # Streams that are written in turn share the pages of the file, so it writes less to shorten them together.
         if self._removed >= MIN_EVENTS:
-            for policy, nearly_due in self._nearly_due.items():
-                waiting = deque(nearly_due.values())
-                while waiting:
-                    await self._shorten_some(policy, waiting, early=True)
+            await self._shorten_all(self._nearly_due, early=True)
+        await self._shorten_all(self._postponed, early=False)
+        if not self._failed_archives:
+            self._suspects.clear()
+        if self._defect is not None:
+            raise self._defect
         return self._removed
+
+    async def _shorten_all(
+        self, streams: Mapping[RetentionPolicy, Mapping[str, StreamInfo]], *, early: bool
+    ) -> None:
+        for policy, by_id in streams.items():
+            waiting = deque(by_id.values())
+            while waiting:
+                await self._shorten_some(policy, waiting, early=early)
 
     async def _turns(self, policy: RetentionPolicy) -> AsyncGenerator[bool, None]:
         """Make a pass, and yield True after each turn."""
@@ -144,7 +160,9 @@ class Round:
             async for page, _ in pages:
                 waiting: deque[StreamInfo] = deque()
                 for stream, events, surplus, _ in page:
-                    if surplus >= due_at(events):
+                    if stream.stream_id in self._suspects:
+                        self._postponed.setdefault(policy, {})[stream.stream_id] = stream
+                    elif surplus >= due_at(events):
                         waiting.append(stream)
                     elif surplus >= nearly_due_at(events):
                         self._note_nearly_due(policy, stream)
@@ -189,7 +207,9 @@ class Round:
                 elif not early and end - first >= nearly_due_at(last + 1 - first):
                     self._note_nearly_due(policy, stream)
             except ShoalError as error:
-                self._pass_over([error])
+                self._pass_over({stream.stream_id: error})
+            except Exception as error:  # noqa: BLE001 - `run` raises it
+                self._defect = self._defect or error
         if batch is None:
             return
         results, errors = await batch.finish()
@@ -198,7 +218,7 @@ class Round:
             # Streams that are not remembered are only examined sooner.
             if done.stream_id in holds and len(self._held) < MOST_STREAMS:
                 self._held[done.stream_id] = holds[done.stream_id]
-        self._pass_over(errors.values())
+        self._pass_over(errors)
 
     async def _hold_of(self, removal: Removal, end: int, last: int) -> Hold:
         """Return a hold that ends once the slowest subscriptions have processed enough for the stream to be due."""
@@ -215,10 +235,12 @@ class Round:
             awaited.append((state, min(position, through)))
         return Hold(awaited, policies, context.loop.time() + HELD_S)
 
-    def _pass_over(self, errors: Iterable[ShoalError]) -> None:
-        """Raise the first error that may concern other streams too."""
-        for error in errors:
-            if isinstance(error, ArchiveUnavailable):
+    def _pass_over(self, errors: Mapping[str, ShoalError]) -> None:
+        """Given the error of each stream, raise the first that may concern other streams too."""
+        for stream_id, error in errors.items():
+            if isinstance(error, ArchiveUnavailable) and not isinstance(error, StreamNotArchived):
                 self._failed_archives.add(error.facts["archive"])
+                if len(self._suspects) < MOST_STREAMS:
+                    self._suspects.add(stream_id)
             elif not isinstance(error, OF_ONE_STREAM):
                 raise error
