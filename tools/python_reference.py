@@ -216,6 +216,7 @@ PARTS: Final[dict[str, Callable[[], str]]] = {
         _values,
         "Appended AppendedMany StreamWrite Condition Query QueryItem EventFilter StreamPage EventsPage StreamInfo "
         "StreamsPage CaughtUp Snapshot AggregateResult Subscription SubscriptionOptions SubscriptionStats Delivered "
+        "FailingEvent "
         "ParkedEvent RetentionPolicy RetentionPlan Scavenged ScavengedStreams",
     ),
 }

@@ -8,7 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from shoal.base.findings import Finding
-from shoal.types import SubscriptionStats
+from shoal.types import FailingEvent, SubscriptionStats
 
 
 class AllStats(msgspec.Struct, frozen=True):
@@ -45,6 +45,12 @@ class Processed(msgspec.Struct, frozen=True, omit_defaults=True):
     processed: bool
     failure: str | None = None
     unknown_stream: bool = False
+
+
+class FailingEvents(msgspec.Struct, frozen=True):
+    """Events that keep failing. To get further ones, pass the last one's position as `after`."""
+
+    events: list[FailingEvent]
 
 
 class Replayed(msgspec.Struct, frozen=True):

@@ -19,6 +19,7 @@ from shoal.base.jobs import Failures
 from shoal.config import Config, valid_store_name
 from shoal.errors import InvalidRequest, NoLeader, NotFound
 from shoal.model.machine.commands import CatalogCommand, ChangeTokens, CreateStore, DropStore
+from shoal.model.machine.subscriptions import RowCounts
 from shoal.model.time.steady_time import ClockState
 from shoal.storage.disk.files import stores_that_fit
 from shoal.storage.disk.workers import Worker, run_job
@@ -307,8 +308,8 @@ class Stores:
         """Delete the cached summaries of all time series, in the background. They are rebuilt on demand."""
         self._summaries_worker.submit(self._summaries_db.discard)
 
-    def _parked(self, name: str) -> dict[str, int]:
-        """Map each subscription to its number of parked events. The result is empty if the store has been dropped."""
+    def _parked(self, name: str) -> dict[str, RowCounts]:
+        """Count each subscription's rows in the table `parked`. The result is empty if the store has been dropped."""
         store = self._engine.stores.get(name)
         return {} if store is None else dict(store.parked_counts)
 
@@ -317,8 +318,9 @@ class Stores:
     def lead(self, *, leading: bool) -> None:
         """Start delivering to consumers when this node becomes the leader, and stop when it loses leadership."""
         self._has_made_configured = False
+        after_stop = self._engine.was_closed and not self._leadership.has_others
         for store in self._open.values():
-            store.subscriptions.lead(leading=leading)
+            store.subscriptions.lead(leading=leading, after_stop=after_stop)
 
     # -- closing ---------------------------------------------------------------------------------
 

@@ -13,6 +13,7 @@ from shoal.types import (
     DEFAULT_COUNT,
     Beginning,
     Delivered,
+    FailingEvent,
     NackAction,
     ParkedEvent,
     ParkedPage,
@@ -156,3 +157,6 @@ class Subscriptions:
 
     def skip_parked(self, name: str, *, position: int | None = None) -> int:
         return self._loop.call(self._subscriptions.skip_parked(name, position=position))
+
+    def failing(self, name: str, after: int = 0, count: int = 100) -> builtins.list[FailingEvent]:
+        return self._loop.call(self._subscriptions.failing(name, after, count))

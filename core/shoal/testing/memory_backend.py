@@ -8,6 +8,7 @@ from typing import Any, TypeVar, TypeVarTuple
 
 from shoal.errors import InvalidRequest
 from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal.model.machine.subscriptions import RowCounts
 from shoal.raft.log import Configuration
 from shoal.storage.engine.sql_view import fetch_one
 from shoal.storage.engine.store_db import StoreDb
@@ -54,8 +55,8 @@ class MemoryDatabase:
         self.committed: Callable[[int, int], None] = lambda _index, _position: None
         """Called after each commit, with the index of the last entry and the position of the last event."""
 
-    def parked_counts(self) -> dict[str, int]:
-        """The number of parked events for each subscription that has any."""
+    def parked_counts(self) -> dict[str, RowCounts]:
+        """The rows in the table `parked` of each subscription that has any."""
         return dict(self._store.parked_counts)
 
     def apply(self, entries: Sequence[ApplyEntry]) -> None:

@@ -179,8 +179,7 @@ class RoundRunner:
             async with asyncio.timeout(PATIENCE_S):
                 while True:
                     stats = await patiently(partial(subscriptions.stats, self._name))
-                    parked = await patiently(partial(subscriptions.parked, self._name, count=None))
-                    if not stats.lag and not any(event.replaying for event in parked):
+                    if not stats.lag:
                         return
                     await asyncio.sleep(_PAUSE_S)
 

@@ -68,7 +68,7 @@ _ParkedPosition = Annotated[
     Meta(
         ge=1,
         le=MAX_VERSION,
-        description="The position of one parked event. The default is all parked events.",
+        description="The position of one event. The default is all parked events.",
         extra_json_schema={WITHOUT_DEFAULT: True},
     ),
 ]
@@ -318,7 +318,7 @@ class DeliveredEvent(RecordedEvent, frozen=True, kw_only=True):
 
 
 class DeliveredEvents(msgspec.Struct, frozen=True):
-    """The events for this consumer: redelivered events first, then new events in order of position."""
+    """The events for this consumer, in ascending order of position."""
 
     events: list[DeliveredEvent]
 
@@ -331,7 +331,7 @@ def delivered(event: Delivered, media: str) -> DeliveredEvent:
 
 
 class ParkedEventBody(RecordedEvent, frozen=True, kw_only=True):
-    """A parked event, with the reason for parking and its delivery count. `replaying` is true during a replay."""
+    """A parked event, with the reason for parking and its delivery count. `replaying` is always false."""
 
     reason: str
     attempts: int

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Container, Iterable
 
 from shoal.errors import AlreadyExists, TooBusy
-from shoal.model.delivery.window import NO_GRANT, Grant
+from shoal.model.delivery.item import NO_GRANT, Grant
 from shoal.types import SubscriptionOptions
 
 MAX_CONSUMERS = 1_000

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from shoal.errors import InvalidRequest, NoLeader
+from shoal.model.delivery.item import NO_GRANT, SETTLING, Item
 from shoal.model.delivery.lease_tokens import Lease, expired
 from shoal.model.delivery.settlement import UnreplicatedChanges
-from shoal.model.delivery.window import NO_GRANT, SETTLING, Item, Window
+from shoal.model.delivery.window import Window
 
 
 class LeaseChecks:

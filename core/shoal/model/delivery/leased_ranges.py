@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import NamedTuple
 
-from shoal.model.delivery.window import LEASED, SETTLING, Grant, Item
+from shoal.model.delivery.item import LEASED, SETTLING, Grant, Item
 from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
 
 

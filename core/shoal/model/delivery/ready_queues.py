@@ -19,7 +19,8 @@ from collections import deque
 from heapq import heapify, heappop, heappush
 from typing import Final
 
-from shoal.model.delivery.window import LEASED, PASSED_OVER_MS, READY, SETTLING, WAITING, Grant, Item, Window
+from shoal.model.delivery.item import LEASED, PASSED_OVER_MS, READY, SETTLING, WAITING, Grant, Item
+from shoal.model.delivery.window import Window
 from shoal.types import SubscriptionOptions
 
 ANY_CONSUMER: Final = ""
@@ -145,14 +146,14 @@ class ReadyQueues:
             return 0, 0 if lane is None else lane.ready
         return self._ready.get(consumer, 0), self._ready.get(ANY_CONSUMER, 0)
 
-    def share(self, consumer: str, consumers: int) -> int:
-        """Return how many ready events `consumer` may take.
+    def share(self, consumer: str, consumers: int, retries: int) -> int:
+        """Return how many of the ready events and the due `retries` the consumer may take.
 
         These are the events assigned to it, plus an equal share of the events that any consumer may take.
         """
         reserved, shared = self.ready(consumer)
         # The double negation rounds the share up.
-        return reserved - (-shared // consumers)
+        return reserved - (-(shared + retries) // consumers)
 
     def begin_call(self, grant: Grant) -> None:
         """Start a new batch of event leases.
@@ -206,6 +207,12 @@ class ReadyQueues:
             # An earlier event of this stream is still unsettled, so take the stream out of the queue for now.
             self._enqueue(lane, None, None)
             self._withheld.add(item)
+
+    def is_open_to(self, item: Item, consumer: str) -> bool:
+        """Whether the consumer may take `item` now, although other events are ahead of it in the queues."""
+        if item.stream_id in self.busy_streams:
+            return False
+        return self._lane(item).owner() in {ANY_CONSUMER, consumer} and self._follows(item)
 
     def may_lease_again(self, item: Item) -> bool:
         """Whether `item` can be leased to its previous consumer again without breaking its stream's order."""
@@ -364,13 +371,14 @@ class ReadyQueues:
     def _is_next(self, item: Item) -> bool:
         """Whether the event may be delivered without breaking the order of its stream.
 
-        That requires the stream's previous event, if any, to be settled or leased.
+        That requires the stream's previous event, if any, to be settled or leased. If that one keeps failing, it must
+        be settled, or its stream would fill `max_in_flight` at each retry with events that only come back.
         """
         # `before` and `after` link the events of a stream in the window, but only in an ordered subscription. SETTLING
         # means settled, but not replicated yet. This quick test looks only at the direct predecessor, so `_first`
         # confirms it with `_follows`, which also finds an unsettled event behind settled ones.
         before = item.before
-        return before is None or before.state in (SETTLING, LEASED)
+        return before is None or before.state == SETTLING or (before.state == LEASED and not before.is_retry)
 
     def _follows(self, item: Item) -> bool:
         """Whether every earlier event in the stream of `item` is settled, or is known to be with this consumer."""

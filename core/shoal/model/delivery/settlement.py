@@ -8,20 +8,15 @@ from typing import Final
 
 import msgspec
 
-from shoal.model.delivery.window import LEASED, Item
+from shoal.model.delivery.item import LEASED, Item
 from shoal.model.machine.commands import Parked
 
-REASON_CHARS: Final = 1_000
 SETTLED_AHEAD: Final = 2_048
 """The maximum number of acknowledged events that are tracked after a subscription's checkpoint.
 
-An unacknowledged event holds the checkpoint back. Above this limit, the oldest such events are parked and queued for
-redelivery, so that the checkpoint can advance.
+An unacknowledged event holds the checkpoint back. Above this limit, the oldest such events are stored as replays,
+so that the checkpoint can advance.
 """
-
-# These reasons are stored with parked events.
-NODE_STOPPED: Final = "the node stopped while the event was being delivered"
-OVERTAKEN: Final = "still unacknowledged after many later events were processed"
 
 
 class Settlement(msgspec.Struct, frozen=True):
@@ -64,8 +59,6 @@ class UnreplicatedChanges:
         """Maps each position that is settled but not yet in a batch to its previous (state, deadline)."""
         self._unpark: set[int] = set()
         self._in_flight: Settlement | None = None
-        self.is_urgent = False
-        """Whether a settled event is stored as parked, because a new leader has recorded its failure in advance."""
 
     def __len__(self) -> int:
         """Return the number of changes to replicate, including acks for events not yet loaded from the store."""
@@ -112,7 +105,6 @@ class UnreplicatedChanges:
         # The store has, or may have, a parked record of this event. It is removed unless the event is parked again.
         if item.replay or item.stored:
             self._unpark.add(item.position)
-        self.is_urgent |= item.replay and item.maybe_poison
 
     def add_acks(self, proposed: Iterable[Item], newer: Iterable[Item]) -> None:
         """Record acks of leased events.
@@ -154,7 +146,6 @@ class UnreplicatedChanges:
         )
         self._pending = {}
         self._unpark = set()
-        self.is_urgent = False
         self.park = {}
         self.attempts = {}
         return self._in_flight
@@ -187,8 +178,3 @@ class UnreplicatedChanges:
             heappush(self._settled_order, position)
         while self._settled_order and self._settled_order[0] <= self.checkpoint:
             self.settled.discard(heappop(self._settled_order))
-
-
-def parked(item: Item, reason: str, *, failures: int, replaying: bool) -> Parked:
-    """Return the `Parked` record for an item."""
-    return Parked(item.position, item.stream_id, reason[:REASON_CHARS], failures, replaying)

@@ -4,221 +4,14 @@ from __future__ import annotations
 
 from bisect import insort
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from heapq import heapify, heappop, heappush
 from typing import Final
 
-from shoal.model.rows import Row
-
-READY: Final = 0
-"""The event can be delivered now."""
-WAITING: Final = 1
-"""The event can be delivered again at `due_ms`."""
-LEASED: Final = 2
-"""The event is leased. Its ack timeout starts when it is next in line at the consumer, and ends at `due_ms`."""
-SETTLING: Final = 3
-"""The event was acknowledged, skipped or parked on this node, but that change is not replicated yet."""
-
-PASSED_OVER_MS: Final = 2**53
-"""The deadline of an event that waits until a consumer is free for its stream, and not for a time."""
+from shoal.model.delivery.item import LEASED, PASSED_OVER_MS, READY, SETTLING, WAITING, Item
 
 SPARE_DEADLINES: Final = 256
 """The deadline heap is rebuilt when it has more than `2 * len(items) + SPARE_DEADLINES` entries."""
-NACK_REASON_CHARS: Final = 300
-HOLDING_FAILURES: Final = 2
-"""After this many failures, an event counts as one that holds up its stream."""
-
-
-class Grant:
-    """The events sent to a consumer in one pull request, or on one push connection if `pushed` is true.
-
-    - `number` increases with each new grant.
-    - `key` is the same for a pull request and its repeats, or empty.
-    - `series` is the same for the grants that have reached one consumer without a gap: it has received each of them.
-    - `current` is the event that the consumer is presumably working on. `ahead` lists the events sent after it.
-    - `late` is true if the lease of `current` has expired and the consumer has not responded since.
-    - `lapsed` lists the events that the consumer lost when that lease expired. Other consumers may take them.
-    """
-
-    __slots__ = (
-        "ahead",
-        "consumer",
-        "current",
-        "key",
-        "lapsed",
-        "last_seen_ms",
-        "late",
-        "number",
-        "pushed",
-        "series",
-    )
-
-    def __init__(self, consumer: str, number: int = 0, *, pushed: bool = False) -> None:
-        self.consumer = consumer
-        self.number = number
-        self.pushed = pushed
-        self.series = object()
-        self.key = ""
-        self.current: Item | None = None
-        self.ahead: deque[Item] = deque()
-        self.last_seen_ms = 0
-        self.late = False
-        self.lapsed: list[Item] = []
-
-    def advance(self) -> Item | None:
-        """Set `current` to the next event that is still leased, and return that event."""
-        self.current = None
-        while self.ahead and self.current is None:
-            item = self.ahead.popleft()
-            if item.state == LEASED and item.grant is self and not item.reached:
-                self.current = item
-        return self.current
-
-
-NO_GRANT: Final = Grant("")
-"""The placeholder in `Item.grant` for an event that this node has never leased."""
-
-
-class Item:
-    """One event in the window: its position, its state, and its row until it is delivered.
-
-    - `failures` counts the failed deliveries, and `reason` is that of the last nack. `forgiven` of them came before a
-      requested replay.
-    - `pending_failure` is the reason for a failure that will be counted only if the event is redelivered.
-    - `attempt` is the number of the latest delivery. All attempts from number `since` on went to the same consumer.
-    - `grant` identifies the consumer's request for which the event was last leased.
-    - `before` and `after` are the event's neighbours in its stream, in an ordered subscription.
-    - `reached`: the consumer has worked its way up to this event. `nacked`: the consumer has nacked it.
-    - `held`: it waits behind a nacked event of its stream.
-    - `former` is the consumer that had the event before the last one, unless it was nacked or held there.
-    - `taken`: the event was leased from this window. `sent`: it was sent at least once.
-    - `queued`: the event is in the redelivery queue.
-    - `replay`: the event is parked and is being redelivered. It does not hold back the checkpoint.
-    - `stored`: the event is not a replay, but may be stored as parked.
-    - `maybe_poison`: the event may have been in flight when a node crashed, and so may be a poison event.
-    - `is_removed`: the event is being removed from the store, or is gone.
-    - `report_loss` is set if a consumer had the event at its removal, so that it has not counted as lost yet.
-    """
-
-    __slots__ = (
-        "after",
-        "attempt",
-        "before",
-        "due_ms",
-        "failures",
-        "forgiven",
-        "former",
-        "grant",
-        "held",
-        "is_removed",
-        "maybe_poison",
-        "nacked",
-        "pending_failure",
-        "position",
-        "queued",
-        "reached",
-        "reason",
-        "replay",
-        "report_loss",
-        "row",
-        "sent",
-        "since",
-        "state",
-        "stored",
-        "stream_id",
-        "taken",
-        "version",
-    )
-
-    def __init__(self, position: int, stream_id: str, version: int, failures: int = 0) -> None:
-        self.position = position
-        self.stream_id = stream_id
-        self.version = version
-        self.failures = failures
-        self.forgiven = 0
-        self.attempt = failures
-        self.row: Row | None = None
-        self.state = READY
-        self.grant = NO_GRANT
-        self.since = failures + 1
-        self.due_ms = 0
-        self.reached = False
-        self.nacked = self.held = False
-        self.former = self.reason = ""
-        self.pending_failure = ""
-        self.taken = False
-        self.sent = False
-        self.replay = False
-        self.stored = False
-        self.maybe_poison = self.is_removed = False
-        self.report_loss: Callable[[], None] | None = None
-        self.queued = False
-        self.before: Item | None = None
-        self.after: Item | None = None
-
-    @property
-    def is_passed_over(self) -> bool:
-        """Whether the event was ready, but a consumer was busy with its stream."""
-        return self.state == WAITING and self.due_ms == PASSED_OVER_MS
-
-    def __lt__(self, other: Item) -> bool:
-        return self.position < other.position
-
-    @property
-    def consumer(self) -> str:
-        """The consumer that has leased the event, or was the last to lease it."""
-        return self.grant.consumer
-
-    @property
-    def counted_failures(self) -> int:
-        """The failures that count against `max_retries`."""
-        return self.failures - self.forgiven
-
-    def given_back(self) -> None:
-        """Note that no consumer has the event any longer, although it is unprocessed. A removed event is now lost."""
-        if self.report_loss is not None:
-            report, self.report_loss = self.report_loss, None
-            report()
-
-    def count_attempt(self, consumer: str) -> None:
-        """Note that the event is about to be leased to `consumer`."""
-        self.taken = True
-        self.attempt += 1
-        if self.consumer != consumer:
-            self.since = self.attempt
-            self.former = "" if self.nacked or self.held else self.consumer
-
-    def needs_isolation(self, max_retries: int) -> bool:
-        """Whether the event must be delivered alone, so that a crash of the node counts against no other event."""
-        # A *poison event* crashes the node whenever it is delivered. Delivering alone is slow, so a suspect may share
-        # its first attempt with others, unless there are no retries and one failure would already park them all.
-        # One with a `reason` has reached a consumer from this node. Its retries must not keep stopping other streams.
-        has_failed = self.failures > 0 or bool(self.pending_failure)
-        return self.maybe_poison and not self.reason and (has_failed or not max_retries)
-
-    def mark_nacked(self, reason: str) -> None:
-        """Note that a consumer has rejected the event."""
-        self.nacked = True
-        self.reason = reason[:NACK_REASON_CHARS]
-        for behind in self.later():
-            behind.held = True
-
-    def unsettled_before(self) -> Item | None:
-        """Return the nearest earlier item of the same stream that still needs an ack.
-
-        Returns None if there is no such item, or if the subscription is not ordered.
-        """
-        item = self.before
-        while item is not None and item.state == SETTLING:
-            item = item.before
-        return item
-
-    def later(self) -> Iterator[Item]:
-        """Yield the later items of the same stream. Yields nothing if the subscription is not ordered."""
-        item = self.after
-        while item is not None:
-            yield item
-            item = item.after
 
 
 class Window:
@@ -235,8 +28,6 @@ class Window:
         """A heap of (`due_ms`, position). A deadline that no longer applies stays, and `_due_item` skips it."""
         self._last: dict[str, Item] = {}
         """The end of each stream's linked list of items, in an ordered subscription."""
-        self.failed_ms: dict[int, int] = {}
-        """When each item that has failed in this window did so first, by position."""
         # A slow event would hold the checkpoint back, so it is eventually recorded as a parked event that is being
         # replayed. The checkpoint can then pass it, although its consumer may still be working on it.
         self.overtaken: dict[int, Item] = {}
@@ -271,16 +62,9 @@ class Window:
     def due(self) -> Iterator[Item]:
         """Yield the items that are in flight, or wait neither for a retry delay nor for an earlier event."""
         for item in self._items.values():
-            is_ready = item.state == READY or item.is_passed_over
+            is_ready = item.state == READY or item.is_passed_over or item.awaits_turn
             if item.state == LEASED or (is_ready and item.unsettled_before() is None):
                 yield item
-
-    def last_failure(self, position: int, stream_id: str | None) -> str | None:
-        """Say why the first unsettled event up to `position` that was nacked has last failed."""
-        for item in self:
-            if item.reason and item.position <= position and stream_id in (None, item.stream_id):
-                return f"The event at position {item.position} last failed with: {item.reason}"
-        return None
 
     def get(self, position: int) -> Item | None:
         """The item at a position."""
@@ -306,17 +90,10 @@ class Window:
 
     def in_acked_range(self, position: int) -> list[Item]:
         """Return the delivered items up to `position` that wait neither for a requested retry nor behind one."""
-        items = [each for each in self.overtaken.values() if each.position <= position]
+        items = [each for each in self.replays.values() if each.position <= position]
         items += self.through(position)
         return [
             each for each in items if each.taken and not (each.state == SETTLING or each.nacked or each.held)
-        ]
-
-    def failing(self) -> list[Item]:
-        """Return the unsettled items that have failed in this window, and `HOLDING_FAILURES` times in all."""
-        items = (self._items[position] for position in self.failed_ms)
-        return [
-            each for each in items if each.state != SETTLING and each.counted_failures >= HOLDING_FAILURES
         ]
 
     # -- adding and removing ---------------------------------------------------------------------
@@ -370,7 +147,6 @@ class Window:
         if item.replay:
             del self.replays[item.position]
             self.overtaken.pop(item.position, None)
-        self.failed_ms.pop(item.position, None)
         before, after = item.before, item.after
         if before is not None:
             before.after = after
@@ -435,4 +211,4 @@ class Window:
 
 
 def _is_timed(item: Item) -> bool:
-    return item.state == WAITING or (item.state == LEASED and item.reached)
+    return (item.state == WAITING and item.due_ms < PASSED_OVER_MS) or (item.state == LEASED and item.reached)

@@ -36,3 +36,9 @@ def in_effect(stored: SubscriptionOptions) -> SubscriptionOptions:
 def retries_without_end(options: SubscriptionOptions) -> bool:
     """Return whether a failing event holds up its stream until it is processed or skipped."""
     return options.ordered and options.max_retries == ENDLESS_RETRIES
+
+
+def backoff_ms(options: SubscriptionOptions, failures: int) -> int:
+    """Return the pause before the retry of an event that has failed this often."""
+    steps = options.backoff_ms or (0,)
+    return steps[min(failures, len(steps)) - 1]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from enum import Enum, auto
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -120,6 +120,16 @@ def cause_of_delay(store: str, state: SubscriptionState) -> str:
     if state.owner is Owner.OUTPUT:
         return f"connector-failing {store}/output/{output_name(state)}"
     return f"subscription-stalled {store}/{state.name}"
+
+
+class RowCounts(NamedTuple):
+    """A subscription's rows in the table `parked`. The node delivers the `replays` by itself, so they count as lag."""
+
+    parked: int = 0
+    replays: int = 0
+
+
+NO_ROWS: Final = RowCounts()
 
 
 class SubscriptionChanged(msgspec.Struct, frozen=True, gc=False):

@@ -124,6 +124,8 @@ class Engine:
         self.settings = settings
         self.identity = identity
         self._store_directory = store_directory
+        self.was_closed = not (directory / f"{CATALOG}-wal").exists()
+        """Whether the previous process has closed the databases, which removes their WALs."""
         self.catalog = Database(
             directory / CATALOG,
             CATALOG_MIGRATIONS,

@@ -45,7 +45,12 @@ from shoal.model.machine.retention_policies import from_stored, to_stored
 from shoal.model.machine.roll_ups import RollUpsChanged
 from shoal.model.machine.sizes import EVENT_ROW_BYTES, row_bytes
 from shoal.model.machine.stored_ids import decode_tags
-from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionDeleted, SubscriptionState
+from shoal.model.machine.subscriptions import (
+    RowCounts,
+    SubscriptionChanged,
+    SubscriptionDeleted,
+    SubscriptionState,
+)
 from shoal.model.rows import CLOCK_US, EPOCH_US, OCCURRED_US, POSITION, STREAM_ID, TAGS, VERSION, Row
 from shoal.model.time.corrections import decode_corrections, encode_corrections
 from shoal.storage.engine.reclaim import Reclaimer
@@ -185,8 +190,8 @@ class StoreDb:
         return dict(self._subscriptions.states)
 
     @property
-    def parked_counts(self) -> dict[str, int]:
-        """The number of parked events for each subscription that has any. Safe to read from any thread."""
+    def parked_counts(self) -> dict[str, RowCounts]:
+        """The rows in the table `parked` of each subscription that has any. Safe to read from any thread."""
         return self._subscriptions.parked_counts
 
     # -- applying --------------------------------------------------------------------------------

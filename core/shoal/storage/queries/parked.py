@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import apsw
@@ -21,7 +21,6 @@ from shoal.storage.filters import (
     fields,
 )
 from shoal.store.common.pages import take
-from shoal.types import MAX_VERSION
 
 _RECORD = "p.position, p.stream, p.reason, p.attempts, p.replaying"
 
@@ -31,48 +30,50 @@ _RECORD = "p.position, p.stream, p.reason, p.attempts, p.replaying"
 @reads(lambda found, *_: Extent(rows=[each[0] for each in found[0]] if found else ()))
 def parked_rows(
     connection: apsw.Connection, name: str, after: int, count: int, max_bytes: int
-) -> tuple[list[tuple[Row, str, int, bool]], bool]:
+) -> tuple[list[tuple[Row, str, int]], bool]:
     """Return a subscription's readable parked events after position `after`, and whether there may be more.
 
-    Each event is returned as (row, reason, failure count, whether it is being replayed).
+    Each event is returned as (row, reason, failure count). Replays are left out.
     """
     rows = connection.execute(
-        f"SELECT s.name, {fields(connection)}, p.reason, p.attempts, p.replaying "  # noqa: S608 - constants
+        f"SELECT s.name, {fields(connection)}, p.reason, p.attempts "  # noqa: S608 - constants
         f"FROM parked p JOIN event e ON e.position = p.position {JOINS} "
-        f"WHERE p.subscription = ? AND p.position > ? AND {READABLE} ORDER BY p.position LIMIT ?",
+        f"WHERE p.subscription = ? AND p.position > ? AND NOT p.replaying AND {READABLE} ORDER BY p.position LIMIT ?",
         (name, after, count),
     )
     found, full = take(rows, max_bytes)
     taken: list[tuple[Any, ...]] = [*found]
-    parked = [(tuple(row), reason, attempts, bool(replay)) for *row, reason, attempts, replay in taken]
+    parked = [(tuple(row), reason, attempts) for *row, reason, attempts in taken]
     return parked, full or len(taken) == count
 
 
 @reads(no_payloads)
-def parked_positions(
-    connection: apsw.Connection, name: str, after: int, count: int, through: int = MAX_VERSION
-) -> list[int]:
-    """Return up to `count` parked positions in the range (`after`, `through`], without those being replayed."""
-    rows = connection.execute(
-        "SELECT position FROM parked WHERE subscription = ? AND position > ? AND position <= ? "
-        "AND NOT replaying ORDER BY position LIMIT ?",
-        (name, after, through, count),
+def parked_after(
+    connection: apsw.Connection, name: str, after: int, count: int, stream_id: str | None
+) -> list[Parked]:
+    """Return the first `count` parked events after a position, of one stream or of all. Replays are left out."""
+    # `?4 IS NULL` is always true. It only lets both forms of the statement take the same arguments.
+    of_stream = "WHERE ?4 IS NULL" if stream_id is None else "INDEXED BY parked_by_stream WHERE stream = ?4"
+    sql = (
+        f"SELECT {_RECORD} FROM parked p {of_stream} "  # noqa: S608 - constants
+        "AND subscription = ?1 AND position > ?2 AND NOT replaying ORDER BY position LIMIT ?3"
     )
-    return [position for (position,) in rows]
+    return _records(connection.execute(sql, (name, after, count, stream_id)))
 
 
 @reads(no_payloads)
-def parked_before(connection: apsw.Connection, name: str, position: int) -> int | None:
-    """Return the position of the earliest parked event in the same stream as the parked event at `position`.
-
-    Returns None if no parked event of that stream precedes `position`. Events that are being replayed are ignored.
-    """
-    first: int | None = connection.execute(
-        "SELECT min(position) FROM parked WHERE subscription = ?1 AND position < ?2 AND NOT replaying "
-        "AND stream = (SELECT stream FROM parked WHERE subscription = ?1 AND position = ?2)",
-        (name, position),
-    ).get
-    return first
+def replaying_of_streams(
+    connection: apsw.Connection, name: str, afters: Mapping[str, int], count: int
+) -> list[list[Parked]]:
+    """Return the first `count` replays of each stream in `afters`, after the position that it has there."""
+    sql = (
+        f"SELECT {_RECORD} FROM parked p INDEXED BY parked_by_stream "  # noqa: S608 - constants
+        "WHERE stream = ? AND subscription = ? AND position > ? AND replaying ORDER BY position LIMIT ?"
+    )
+    return [
+        _records(connection.execute(sql, (stream_id, name, after, count)))
+        for stream_id, after in afters.items()
+    ]
 
 
 @reads(no_payloads)
@@ -106,9 +107,13 @@ def first_parked(
 
 
 @reads(no_payloads)
-def parked_count(connection: apsw.Connection, name: str) -> int:
-    """How many events a subscription has parked."""
-    return int(connection.execute("SELECT count(*) FROM parked WHERE subscription = ?", (name,)).get)
+def places_at(connection: apsw.Connection, positions: Sequence[int]) -> list[tuple[int, str, int]]:
+    """Return the position, the stream and the version of each readable event at the ascending `positions`."""
+    sql = (
+        "SELECT e.position, s.name, e.version FROM json_each(?) j CROSS JOIN event e ON e.position = j.value "  # noqa: S608 - constants
+        f"JOIN stream s ON s.id = e.stream WHERE {READABLE}"
+    )
+    return [*connection.execute(sql, (json.dumps(positions),))]
 
 
 @reads(no_payloads)

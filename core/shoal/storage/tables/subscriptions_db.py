@@ -17,6 +17,8 @@ from shoal.errors import DatabaseCorrupt
 from shoal.model.machine.commands import Definition, Parked
 from shoal.model.machine.subscription_options import PAUSE
 from shoal.model.machine.subscriptions import (
+    NO_ROWS,
+    RowCounts,
     SubscriptionChange,
     SubscriptionDeleted,
     SubscriptionState,
@@ -51,7 +53,7 @@ class SubscriptionsDb:
     def __init__(self, db: Database) -> None:
         self._db = db
         self.states: dict[str, SubscriptionState] = {}
-        self.parked_counts: dict[str, int] = {}
+        self.parked_counts: dict[str, RowCounts] = {}
         self._unwritten: dict[str, SubscriptionState] = {}
         self.load()
 
@@ -66,7 +68,8 @@ class SubscriptionsDb:
             raise DatabaseCorrupt(
                 f"{self._db.path}: a subscription is not what was stored: {error}"
             ) from error
-        self.parked_counts = dict(execute("SELECT subscription, count(*) FROM parked GROUP BY subscription"))
+        sql = "SELECT subscription, sum(NOT replaying), sum(replaying != 0) FROM parked GROUP BY subscription"
+        self.parked_counts = {name: RowCounts(parked, replays) for name, parked, replays in execute(sql)}
 
     def _checked(self, row: Sequence[Any]) -> SubscriptionState:
         *fields, digest = row
@@ -101,11 +104,11 @@ class SubscriptionsDb:
         """Drop a stream's removed events, up to position `through`, from every subscription's parked events."""
         if self.parked_counts:
             rows = self._db.connection.execute(
-                "DELETE FROM parked WHERE stream = ? AND position <= ? RETURNING subscription",
+                "DELETE FROM parked WHERE stream = ? AND position <= ? RETURNING subscription, replaying",
                 (stream_id, through),
             ).fetchall()
-            for name, removed in Counter(str(name) for (name,) in rows).items():
-                self._count(name, -removed)
+            for (name, replaying), removed in Counter(rows).items():
+                self._count(str(name), -removed, replaying=bool(replaying))
 
     def flush(self) -> None:
         """Write the buffered states."""
@@ -123,37 +126,43 @@ class SubscriptionsDb:
         """Remove a subscription's parked events that match `where`, whose first parameter is `name`."""
         if name in self.parked_counts:
             connection = self._db.connection
-            connection.execute(f"DELETE FROM parked WHERE {where}", (name, *arguments))  # noqa: S608 - no user input
-            self._count(name, -connection.changes())
+            for replaying, kind in ((False, "NOT replaying"), (True, "replaying")):
+                connection.execute(f"DELETE FROM parked WHERE {where} AND {kind}", (name, *arguments))  # noqa: S608 - no user input
+                self._count(name, -connection.changes(), replaying=replaying)
 
     def _park(self, name: str, rows: Iterable[Parked]) -> None:
         connection = self._db.connection
-        before = connection.total_changes()
         last_of_each = {each.position: each for each in rows}
-        connection.executemany(
-            _PARK,
-            [
-                stored((name, each.position, each.stream_id, each.reason, each.attempts, int(each.replaying)))
-                for each in last_of_each.values()
-            ],
-        )
-        self._count(name, connection.total_changes() - before)
+        for replaying in (False, True):
+            before = connection.total_changes()
+            connection.executemany(
+                _PARK,
+                [
+                    stored((name, each.position, each.stream_id, each.reason, each.attempts, int(replaying)))
+                    for each in last_of_each.values()
+                    if each.replaying == replaying
+                ],
+            )
+            self._count(name, connection.total_changes() - before, replaying=replaying)
 
     def _replay(self, name: str, positions: list[int]) -> None:
-        sql = f"SELECT {PARKED_COLUMNS} FROM parked WHERE {_AT}"  # noqa: S608 - constants
+        sql = f"SELECT {PARKED_COLUMNS} FROM parked WHERE {_AT} AND NOT replaying"  # noqa: S608 - constants
         rows = self._db.connection.execute(sql, (name, _encode_json(positions).decode())).fetchall()
         self._db.connection.executemany(
             "UPDATE parked SET replaying = 1, digest = ? WHERE subscription = ? AND position = ?",
             # The digest covers all of `PARKED_COLUMNS`, so it is recomputed with the last one, `replaying`, as 1.
             [(row_digest((name, position, *rest, 1)), name, position) for _, position, *rest, _ in rows],
         )
+        self._count(name, len(rows), replaying=True)
+        self._count(name, -len(rows), replaying=False)
 
-    def _count(self, name: str, more: int) -> None:
-        count = self.parked_counts.get(name, 0) + more
-        if count:
-            self.parked_counts[name] = count
-        else:
+    def _count(self, name: str, more: int, *, replaying: bool) -> None:
+        parked, replays = self.parked_counts.get(name, NO_ROWS)
+        counts = RowCounts(parked, replays + more) if replaying else RowCounts(parked + more, replays)
+        if counts == NO_ROWS:
             self.parked_counts.pop(name, None)
+        else:
+            self.parked_counts[name] = counts
 
 
 def stored(fields: tuple[Any, ...]) -> tuple[Any, ...]:

@@ -11,6 +11,7 @@ from shoal.types import (
     DEFAULT_COUNT,
     Beginning,
     Delivered,
+    FailingEvent,
     NackAction,
     ParkedEvent,
     ParkedPage,
@@ -195,8 +196,8 @@ class Subscriptions(Protocol):
     async def ack_through(self, name: str, position: int) -> int:
         """Acknowledge the delivered events up to `position`, and return the checkpoint.
 
-        Events that wait for a requested retry, or behind one, are left out. So are replayed events, which need their
-        leases, and events that the caller may not have received, such as those from before its restart. Raises
+        Left out are the events that were sent after the one at `position`, those that wait for a requested retry or
+        behind one, and those that the caller may not have received, such as those from before its restart. Raises
         InvalidRequest if the position is beyond the delivered events, and where the call could settle another
         consumer's events, as with any strategy but `single`.
         """
@@ -223,6 +224,7 @@ class Subscriptions(Protocol):
     async def reset(self, name: str, to: Beginning | int) -> Subscription:
         """Restart delivery after position `to`. All leases end, and the parked events after `to` are unparked.
 
+        A reset to the end, or beyond the checkpoint, drops the events up to `to` that wait for a retry or behind one.
         A reset to the beginning issues RemovedEventsWarning if retention or scavenging may have removed its events.
         """
 
@@ -260,13 +262,17 @@ class Subscriptions(Protocol):
         """Deliver parked events again, and return how many.
 
         By default all parked events are replayed. `limit` replays only the first events, and `position` replays a
-        single event. The checkpoint does not change. In an ordered subscription, InvalidRequest is raised if the event
-        at `position` would overtake an earlier parked event of its stream.
+        single event. The checkpoint does not change. In an ordered subscription, the events that are parked only
+        because of those follow them, and are not counted. There, InvalidRequest is raised if the event at `position`
+        would overtake an earlier parked event of its stream.
         """
 
     async def skip_parked(self, name: str, *, position: int | None = None) -> int:
-        """Discard all parked events, or the one at `position`, except those being replayed. Returns how many.
+        """Discard all parked events, or the one at `position` if it is parked or has failed. Returns how many.
 
-        In a subscription that retries without end, this also discards the events that hold up their streams: all that
-        have failed at least twice, or the one at `position` if it has failed.
+        Without `position`, a subscription that retries without end also discards all events that `failing` lists. With
+        it, the events that were parked only because of that event are delivered.
         """
+
+    async def failing(self, name: str, after: int = 0, count: int = 100) -> builtins.list[FailingEvent]:
+        """Return the first `count` events after position `after` that keep failing, ordered by position."""

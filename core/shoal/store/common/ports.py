@@ -587,21 +587,21 @@ class Queries(Protocol):
     # In this and the following queries, `name` is the name of a subscription.
     def parked_rows(
         self, connection: Any, name: str, after: int, count: int, max_bytes: int
-    ) -> tuple[list[tuple[Row, str, int, bool]], bool]:
+    ) -> tuple[list[tuple[Row, str, int]], bool]:
         """Return the parked events after position `after`, and whether there may be more.
 
-        Each item has the event's row, the reason for parking it, its number of failures, and whether it is being
-        replayed.
+        Each item has the event's row, the reason for parking it, and its number of failures. Replays are left out.
         """
 
-    def parked_positions(self, connection: Any, name: str, after: int, count: int, through: int) -> list[int]:
-        """Return the positions of the parked events in a range. Events being replayed are left out."""
+    def parked_after(
+        self, connection: Any, name: str, after: int, count: int, stream_id: str | None
+    ) -> list[Parked]:
+        """Return the first `count` parked events after a position, of one stream or of all. Replays are left out."""
 
-    def parked_before(self, connection: Any, name: str, position: int) -> int | None:
-        """Return the position of the first parked event that precedes the one at `position` in the same stream.
-
-        Returns None if there is no such event. Events that are being replayed are ignored.
-        """
+    def replaying_of_streams(
+        self, connection: Any, name: str, afters: Mapping[str, int], count: int
+    ) -> list[list[Parked]]:
+        """Return the first `count` replays of each stream in `afters`, after the position that it has there."""
 
     def replaying(self, connection: Any, name: str, after: int, count: int) -> list[Parked]:
         """Return the parked events after position `after` that are being replayed."""
@@ -611,8 +611,8 @@ class Queries(Protocol):
     ) -> tuple[int | None, int | None]:
         """Return the first positions up to `through` of an event that stays parked, and of one being replayed."""
 
-    def parked_count(self, connection: Any, name: str) -> int:
-        """Return the number of events that a subscription has parked."""
+    def places_at(self, connection: Any, positions: Sequence[int]) -> list[tuple[int, str, int]]:
+        """Return the position, the stream and the version of each readable event at the ascending `positions`."""
 
     def has_cut(self, connection: Any, definition: Definition) -> bool:
         """Return whether retention or scavenging has removed events that a subscription could have selected."""

@@ -89,7 +89,7 @@ class Needed:
 
     def _handed_out(self) -> set[int]:
         delivery = self._delivery_of(self.state.name)
-        return set() if delivery is None else delivery.handed_out()
+        return set() if delivery is None else delivery.leases.handed_out()
 
     def _needed(self, events: Sequence[tuple[int, int]], handed_out: set[int]) -> Iterator[tuple[int, int]]:
         reached = self.reached

@@ -67,7 +67,9 @@ async def backlogs(
     found: list[Backlog] = []
     for state, selector in await _possible_holders(context, stream_id, first, end):
         reached = context.reported_by(state) if state.is_projection else state.checkpoint
-        parked, due = await context.read_applied(_firsts, context.queries, state.name, stream_id, reached)
+        parked, is_parked, due = await context.read_applied(
+            _firsts, context.queries, state.name, stream_id, reached
+        )
         if parked is None and not selects_stream(selector, stream_id):
             continue
         search = _Search(context, state, selector, stream_id, reached, has_parked=parked is not None)
@@ -77,7 +79,9 @@ async def backlogs(
         held: int | None = needed
         if (expired_end := await _expired_end(context, state, stream_id, reached)) > needed:
             held = await search.first_needed(expired_end, min(end, max(searched, expired_end + 1)))
-        found.append(Backlog(state.name, end if held is None else held, state, needed == parked))
+        found.append(
+            Backlog(state.name, end if held is None else held, state, is_parked and needed == parked)
+        )
     return found
 
 
@@ -106,11 +110,16 @@ def _of_stream(context: StoreContext, stream_id: str) -> list[tuple[Subscription
 
 def _firsts(
     connection: Any, queries: Queries, name: str, stream_id: str, reached: int
-) -> tuple[int | None, int]:
-    """Return the versions of the stream's first parked event, and of its first event after position `reached`."""
-    parked = min(filter(None, queries.first_parked(connection, name, MAX_VERSION, stream_id)), default=None)
+) -> tuple[int | None, bool, int]:
+    """Return the version of the stream's first row in the table `parked`, and whether it is parked and no replay.
+
+    The third value is the version of the stream's first event after position `reached`.
+    """
+    parked, replay = queries.first_parked(connection, name, MAX_VERSION, stream_id)
+    first = min(filter(None, (parked, replay)), default=None)
     return (
-        None if parked is None else queries.version_after(connection, stream_id, parked - 1),
+        None if first is None else queries.version_after(connection, stream_id, first - 1),
+        first == parked,
         queries.version_after(connection, stream_id, reached) or 0,
     )
 

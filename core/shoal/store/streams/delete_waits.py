@@ -130,9 +130,7 @@ class DeleteWait:
         first, _ = await context.read_applied(
             context.queries.first_parked, name, MAX_VERSION, self._command.stream_id
         )
-        # A new leader records a replayed event as parked while it delivers it.
-        delivery = context.delivery_of(name)
-        return first is not None and (delivery is None or first not in delivery.window)
+        return first is not None
 
     def _refusal(self, holders: Collection[Needed], parking: Collection[str] = ()) -> EventsNeeded:
         states = sorted((each.state for each in holders), key=lambda each: each.name)[:NAMED]

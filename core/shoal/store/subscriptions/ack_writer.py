@@ -81,7 +81,7 @@ class AckWriter:
     def postpone_if_lazy(self) -> bool:
         """If acks are lazy, replicate the changes within `checkpoint_interval_ms`, and return True."""
         options = self._delivery.options
-        if options.ack_durability != "lazy" or self._is_awaited() or self._delivery.is_urgent:
+        if options.ack_durability != "lazy" or self._is_awaited():
             return False
         if self._lazy_timer is None and self.requested is None:
             self._lazy_timer = self._loop.call_later(options.checkpoint_interval_ms / 1_000, self.request)

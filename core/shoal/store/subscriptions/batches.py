@@ -12,13 +12,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from shoal.errors import DatabaseCorrupt
+from shoal.model.delivery.item import LEASED, Item
 from shoal.model.delivery.selectors import compile_selector, selects
-from shoal.model.delivery.window import LEASED, Item
 from shoal.model.machine.commands import Definition
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
@@ -35,7 +36,9 @@ if TYPE_CHECKING:
 CHECKPOINT_LAG_POSITIONS = 100_000
 """Save the checkpoint once it is this many positions behind, to limit the events rescanned after a restart."""
 BLOCKED_ROWS = 256
-"""How many rows are taken at once behind a parked event, so that small pulls do not ask the table for each of them."""
+"""How many rows are taken at once behind a held-up event, so that small pulls do not ask the table for each of them."""
+READING_ON_MS = 1_000
+"""For how long a call reads past held-up events in search of others, before it gives the consumer retries instead."""
 
 _log = logging.getLogger("shoal.store.subscriptions.dispatcher")
 
@@ -51,6 +54,7 @@ class Batches:
         delivery: Delivery,
         writer: AckWriter,
         wake: Callable[[], None],
+        is_dropping: Callable[[], bool],
     ) -> None:
         self._context = context
         self._wakeups = wakeups
@@ -58,7 +62,7 @@ class Batches:
         self._delivery = delivery
         self._writer = writer
         self._wake = wake
-        self.parked = ParkedTable(context, state.name, delivery, writer)
+        self.parked = ParkedTable(context, state.name, delivery, writer, is_dropping)
         self._select(state.definition)
 
     def _select(self, definition: Definition) -> None:
@@ -107,7 +111,7 @@ class Batches:
 
     async def again(self, consumer: str, key: str) -> list[Delivered]:
         """Return the events that are still leased by the consumer's pull `key`."""
-        items = self._delivery.leased_by_pull(consumer, key, self._context.now_ms())
+        items = self._delivery.leases.leased_by_pull(consumer, key, self._context.now_ms())
         return await self._load_batch(self._delivery, items) if items else []
 
     async def _lease_next(
@@ -118,8 +122,9 @@ class Batches:
         Returns two lists: the events leased in bulk as one range of positions, and the events leased individually. Both
         are empty if no events are left, or if too many are unsettled.
         """
-        await self.parked.load_replays()
-        wanted = count - delivery.ready(consumer, busy)
+        patience_ms = self._context.now_ms() + READING_ON_MS
+        await self.parked.load_replays(count)
+        wanted = count - delivery.sender.ready(consumer, busy)
         while True:
             cursor = self.cursor
             rows = await self._peek(wanted) if wanted > 0 and self._can_read() else None
@@ -136,28 +141,55 @@ class Batches:
                 # Try to lease all rows as one range. If that gives no tokens, `offer` queues them to be leased one by
                 # one.
                 if not (busy or (blocked and any(row[STREAM_ID] in blocked for row in rows))):
-                    tokens = delivery.lease_range(consumer, rows, self._context.now_ms())
-                delivery.offer(() if tokens else rows, cursor.scanned)
-            delivery.hold_back(parked)
+                    tokens = delivery.sender.lease_range(consumer, rows, self._context.now_ms())
+                delivery.intake.offer(() if tokens else rows, cursor.scanned)
+            delivery.stored.hold_back(parked)
             # Replicate changes that no consumer requested, such as the parking of an event behind a parked one.
             self._writer.schedule()
             if delivery.settled_through - delivery.checkpoint >= CHECKPOINT_LAG_POSITIONS:
                 self._writer.request()
             if rows and tokens:
                 return Delivered.of_rows(rows, tokens), []
-            items = delivery.lease(consumer, count, self._context.now_ms())
-            delivery.free_rows()
-            if items or not self.can_read_more():
+            # A retry may end the consumer, so it must not take the place of events that are merely not read yet.
+            now_ms = self._context.now_ms()
+            is_patient = now_ms < patience_ms
+            has_all = not (
+                delivery.has_due_retries and is_patient and (self._has_unread() or self._lacks_room())
+            )
+            items = delivery.sender.lease(consumer, count, now_ms, has_all=has_all)
+            delivery.intake.free_rows()
+            if items:
                 return [], items
-            await self.parked.load_replays()
-            wanted = max(count, BLOCKED_ROWS) if parked else count
+            if is_patient and self._lacks_room():
+                if not await self._make_room():
+                    patience_ms = now_ms
+            elif not self.can_read_more():
+                return [], []
+            await self.parked.load_replays(count)
+            wanted = max(count, BLOCKED_ROWS) if parked or delivery.failed else count
+
+    def _lacks_room(self) -> bool:
+        """Return whether events are unread because failed ones, and those behind them, have filled the window."""
+        delivery = self._delivery
+        return bool(delivery.failed) and not (delivery.intake.capacity() or self.cursor.at_head)
+
+    async def _make_room(self) -> bool:
+        """Move held-up events to the table, and return whether that has made room."""
+        delivery = self._delivery
+        delivery.stored.make_room(0)
+        # After a failure, the writer reverts the changes, and so the window stays full.
+        if delivery.unreplicated or delivery.is_full:
+            await asyncio.wait([self._writer.request()])
+        else:
+            await self._writer.finish_storing()
+        return delivery.intake.capacity() > 0
 
     async def _peek(self, count: int) -> list[Row]:
         delivery = self._delivery
         if not delivery.window:  # More rows than can be leased would end the use of ranges.
             count = min(count, delivery.options.max_in_flight - delivery.in_flight)
         try:
-            return await self.cursor.peek(min(count, delivery.capacity()))
+            return await self.cursor.peek(min(count, delivery.intake.capacity()))
         except DatabaseCorrupt:
             if not delivery.waiting:
                 raise
@@ -176,17 +208,19 @@ class Batches:
                 delivery.release([item for item in items if item.position not in rows])
                 self._wake()
             # If one of the events may crash the node, its attempt is stored before it is sent.
-            if delivery.must_record(items) and not delivery.is_replaced:
+            if delivery.sender.must_record(items) and not delivery.is_replaced:
                 await self._writer.store()
             if not delivery.is_replaced:
                 batch = [
                     Delivered.of_row(
-                        rows[item.position], lease=delivery.lease_of(item).token, attempt=item.attempt
+                        rows[item.position], lease=delivery.sender.lease_of(item).token, attempt=item.attempt
                     )
                     for item in items
                     if item.position in rows
                 ]
-                delivery.mark_sent(item for item in items if item.position in rows and item.state == LEASED)
+                delivery.sender.mark_sent(
+                    item for item in items if item.position in rows and item.state == LEASED
+                )
         finally:
             if not batch:
                 delivery.release(items)
@@ -218,7 +252,7 @@ class Batches:
                 item.version = rows[item.position][VERSION] if item.position in rows else item.version
             lost = [item for item in missing if item.position not in rows]
             if lost:
-                delivery.drop_deleted(lost)
+                delivery.leases.drop_deleted(lost)
                 self._writer.request()
         return rows
 
@@ -226,10 +260,15 @@ class Batches:
         delivery = self._delivery
         if self._met_damage and delivery.waiting:
             return False
-        return delivery.capacity() > 0 and delivery.in_flight < delivery.options.max_in_flight
+        return delivery.intake.capacity() > 0 and delivery.in_flight < delivery.options.max_in_flight
 
     def can_read_more(self) -> bool:
         """Return whether reading more of the subscription's events could give a waiting consumer work."""
+        return self._has_unread() or self._delivery.stored.must_recall
+
+    def _has_unread(self) -> bool:
         # An event that may have crashed a former leader is *isolated*: nothing else may be in flight with it.
-        has_new = not self._delivery.blocked_by_isolation and not self.cursor.at_head and self._can_read()
+        has_new = (
+            not self._delivery.sender.blocked_by_isolation and not self.cursor.at_head and self._can_read()
+        )
         return has_new or self.parked.has_replays_to_load

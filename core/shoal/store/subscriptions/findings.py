@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 from shoal.base.findings import Finding, command, label, parked_events
 from shoal.base.text import counted, escape_controls
 from shoal.errors import ShoalError
+from shoal.model.delivery.item import REPEATED_FAILURES
 from shoal.model.delivery.losses import Loss
-from shoal.model.delivery.window import HOLDING_FAILURES
 from shoal.model.encoding.values import exact_value
 from shoal.model.machine.subscription_options import retries_without_end
 from shoal.model.machine.subscriptions import (
@@ -56,7 +56,7 @@ async def find_parked(context: StoreContext, may_see: MaySee) -> list[Finding]:
         with suppress(TimeoutError, ShoalError):
             await asyncio.wait_for(context.read_applied(lambda _: None), APPLYING_SECONDS)
     found = []
-    for name, count in sorted(context.parked().items()):
+    for name, (count, _) in sorted(context.parked().items()):
         state = subscriptions.get(name)
         if state is None or not count:
             continue
@@ -104,15 +104,14 @@ class Retries:
         old = {
             position: failures
             for position, failures in state.attempts
-            if failures >= HOLDING_FAILURES and since_ms.get(position, inf) <= before_ms and position > done
+            if failures >= REPEATED_FAILURES and since_ms.get(position, inf) <= before_ms and position > done
         }
         if delivery is not None:
             # The checkpoint may have passed a failing event, whose failures are then not in `attempts`.
-            window = delivery.window
             old |= {
-                each.position: each.failures
-                for each in window.failing()
-                if each.replay and not each.is_removed and window.failed_ms[each.position] <= before_ms
+                each.position: each.known_failures
+                for each in delivery.failed.failing()
+                if each.replay and each.failed_ms <= before_ms
             }
         if not old:
             return []
@@ -130,7 +129,8 @@ class Retries:
             f"than a minute; {event} has failed {old[position]} times"
         )
         show = command(store, "subscription", "show", name)
-        remedy = f"see why in the log of its consumer, and check with {show} that one is running"
+        listing = command(store, "subscription", "failing", name)
+        remedy = f"see why with {listing}, and check with {show} that a consumer is running"
         if retries_without_end(state.options):
             data["holds_up_stream"] = True
             skip = command(store, "subscription", "skip", name, "--position", str(position))

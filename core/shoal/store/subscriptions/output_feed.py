@@ -15,8 +15,8 @@ from itertools import chain, takewhile
 from typing import Final
 
 from shoal.errors import DatabaseCorrupt
+from shoal.model.delivery.reasons import REASON_CHARS
 from shoal.model.delivery.selectors import compile_selector
-from shoal.model.delivery.settlement import REASON_CHARS
 from shoal.model.encoding.names import PRIVATE_PREFIX
 from shoal.model.machine.commands import (
     Parked,

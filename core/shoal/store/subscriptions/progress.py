@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import chain
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -19,7 +19,9 @@ from shoal.base.findings import Finding
 from shoal.errors import DatabaseCorrupt, ShoalError
 from shoal.model.machine.subscription_options import retries_without_end
 from shoal.model.machine.subscriptions import (
+    NO_ROWS,
     Owner,
+    RowCounts,
     SubscriptionChange,
     SubscriptionDeleted,
     SubscriptionState,
@@ -101,39 +103,41 @@ class Progress:
         context = self._context
         state = state_of(self._context, name)
         created_us = state.created_us
-        progress_before = (state.checkpoint, len(state.settled))
-        parked = await context.read_applied(context.queries.parked_count, name)
-        firsts = (
-            await context.read_applied(context.queries.first_parked, name, MAX_VERSION, None)
-            if parked
-            else ()
-        )
-        await self._count(require_same(self._context, name, created_us), sharing)
+        await self._count(state, sharing)
         state = require_same(self._context, name, created_us)
         head = context.memory.state.position
         lag = self.lag_of(state)
         delivered, redeliveries = self._delivered(name)
         delivery = self.delivery_of(name)
-        holds_after = min([lag.settled_through, *(each - 1 for each in firsts if each is not None)])
+        unsettled = lag.events
+        settled_through = lag.settled_through
+        # The query sees the very commands that `state` does, so an event that moves to the table is in one figure.
+        rows, firsts = await context.read_applied(self._rows_of, name)
+        require_same(self._context, name, created_us)
+        holds_after = min([settled_through, *(each - 1 for each in firsts if each is not None)])
         holds = holds_after < head and not is_stalled(context, state)
-        stats = SubscriptionStats(
+        return SubscriptionStats(
             name=name,
             checkpoint=state.checkpoint,
             head=head,
-            lag=lag.events,
+            lag=unsettled + rows.replays,
             in_flight=0 if delivery is None else delivery.in_flight,
-            waiting=0 if delivery is None else delivery.waiting,
-            parked=parked,
+            waiting=0 if delivery is None else delivery.waiting + len(delivery.failed.resting),
+            parked=rows.parked,
             delivered=delivered,
             redeliveries=redeliveries,
             consumers=[] if delivery is None else delivery.consumers.names,
             holds_after=holds_after if holds else None,
             uncounted=lag.uncounted,
+            first_waiting=firsts[1],
         )
-        if (state.checkpoint, len(state.settled)) == progress_before:
-            return stats
-        # An event that was parked meanwhile has left the lag, and would be in neither figure.
-        return replace(stats, parked=await context.read_applied(context.queries.parked_count, name))
+
+    def _rows_of(self, connection: Any, name: str) -> tuple[RowCounts, tuple[int | None, int | None]]:
+        """Count a subscription's stored events, and find the first parked one and the first replay."""
+        rows = self._context.parked().get(name, NO_ROWS)
+        if rows == NO_ROWS:
+            return rows, (None, None)
+        return rows, self._context.queries.first_parked(connection, name, MAX_VERSION, None)
 
     async def count_lags(self) -> None:
         """Update the lag counts that `metrics` reports. If the store cannot be read, upper bounds are reported."""
@@ -144,6 +148,9 @@ class Progress:
                 for name in list(subscriptions):
                     if name in subscriptions:
                         await self._count(subscriptions[name], len(subscriptions))
+                if self._dispatchers:
+                    # An event that has just moved to the table is missing from the lag until its row is counted.
+                    await self._context.read_applied(lambda _: None)
 
     async def _count(self, state: SubscriptionState, sharing: int) -> None:
         """Continue counting a subscription's lag, within a work limit that `sharing` subscriptions share."""
@@ -164,8 +171,8 @@ class Progress:
         delivered, redeliveries = self._counts.get(name, _Deliveries())
         dispatcher = self._dispatchers.get(name)
         if dispatcher is not None:
-            delivered += dispatcher.delivery.delivered
-            redeliveries += dispatcher.delivery.redeliveries
+            delivered += dispatcher.delivery.sender.delivered
+            redeliveries += dispatcher.delivery.sender.redeliveries
         return _Deliveries(delivered, redeliveries)
 
     async def findings(self, may_see: MaySee) -> list[Finding]:
@@ -180,10 +187,7 @@ class Progress:
             for state in self._context.memory.subscriptions.values()
             if state.owner is Owner.CLIENT and may_see(state.definition.type, state.subscription.selector)
         ]
-        delays = [*chain(*await asyncio.gather(*checks))]
-        # The events behind a failing one may be listed as parked, but need no replay.
-        causes = {each.subject: each.cause for each in delays if each.data.get("holds_up_stream")}
-        return [*delays, *(each.due_to(causes.get(each.subject)) for each in parked), *losses]
+        return [*chain(*await asyncio.gather(*checks)), *parked, *losses]
 
     async def _delays(self, state: SubscriptionState, lag: Lag) -> list[Finding]:
         """Report a subscription that is stalled, or keeps retrying an event."""
@@ -205,8 +209,9 @@ class Progress:
             label = f"{self._context.name}:{name}"
             lag = self.lag_of(state)
             lag.count_newest()
-            yield f"subscription_lag:{label}", lag.events
+            rows = counts.get(name, NO_ROWS)
+            yield f"subscription_lag:{label}", lag.events + rows.replays
             yield f"subscription_in_flight:{label}", in_flight
-            yield f"subscription_parked:{label}", counts.get(name, 0)
+            yield f"subscription_parked:{label}", rows.parked
             yield f"subscription_delivered_total:{label}", delivered
             yield f"subscription_redeliveries_total:{label}", redeliveries

@@ -16,7 +16,7 @@ from shoal.base.findings import Finding, command, label
 from shoal.errors import ShoalError
 from shoal.model.machine.feature_levels import STALLS_WITHOUT_CONSUMERS
 from shoal.model.machine.subscription_options import PAUSE
-from shoal.model.machine.subscriptions import SubscriptionState
+from shoal.model.machine.subscriptions import NO_ROWS, SubscriptionState
 from shoal.model.rows import CLOCK_US
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.subscriptions.activity import STALLED_MS
@@ -89,22 +89,26 @@ class Stalls:
         """Return whether events have been due for at least `stall_after_ms`."""
         context = self._context
         pause_ms = state.options.stall_after_ms
+        has_replays = context.parked().get(state.name, NO_ROWS).replays > 0
         if (dispatcher := self._dispatchers.get(state.name)) is None:
-            return await next_event_is_overdue(context, lag, pause_ms)
+            return has_replays or await next_event_is_overdue(context, lag, pause_ms)
         delivery = dispatcher.delivery
 
         # A due event may still be only in the database. That is so if the dispatcher has not read as far as the next
         # unsettled event (`scanned`), and nothing is in flight. Only its age then tells how long it has been due.
         def is_unread() -> bool:
-            return lag.settled_through >= delivery.scanned and not delivery.in_flight
+            return lag.settled_through >= delivery.intake.scanned and not delivery.in_flight
 
         if await next_event_is_overdue(context, lag, pause_ms, is_unread):
             return True
         # Otherwise, look at the events that the dispatcher has loaded into its `window`. One at or before
         # `settled_through` has been deleted since, and does not count unless it is the replay of a parked event.
         # `nothing_due_ms` is the last time at which no event was due.
-        is_due = delivery.in_flight > 0 or any(
-            each.replay or each.position > lag.settled_through for each in delivery.window.due()
+        is_stored = has_replays and (delivery.has_due_retries or delivery.stored.has_more)
+        is_due = (
+            is_stored
+            or delivery.in_flight > 0
+            or any(each.replay or each.position > lag.settled_through for each in delivery.window.due())
         )
         return is_due and context.now_ms() - dispatcher.activity.nothing_due_ms >= pause_ms
 

@@ -15,7 +15,6 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from shoal.errors import EventParked
-from shoal.model.delivery.settlement import NODE_STOPPED
 from shoal.model.encoding.names import check_stream_id
 from shoal.model.machine.subscriptions import (
     SubscriptionChange,
@@ -24,7 +23,7 @@ from shoal.model.machine.subscriptions import (
 from shoal.store.api import SubscriptionCheck as Check
 from shoal.store.common.checks import check_range
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.subscriptions import parked
+from shoal.store.subscriptions import dead_letters
 from shoal.store.subscriptions.progress import COUNTING_STEPS, Progress
 from shoal.store.subscriptions.requests import require_current, require_same, state_of
 from shoal.store.subscriptions.waiters import Waiters
@@ -106,7 +105,7 @@ class Waits:
         raise self._context.closed_error()
 
     async def _has_replays(self, name: str, created_us: int, position: int, stream_id: str | None) -> bool:
-        """Return whether a parked event up to `position` may be in delivery. Raises EventParked if one is not."""
+        """Return whether a replay up to `position` may be unprocessed. Raises EventParked if an event is parked."""
         context = self._context
         # These are the lowest positions of an event that stays parked and of one that is being replayed, or None.
         first_parked, first_replayed = await context.read_applied(
@@ -115,15 +114,11 @@ class Waits:
         # A second read gets the reason for parking. If the event was replayed or skipped in between, the result is
         # True, so that the caller checks again.
         events = (
-            [] if first_parked is None else (await parked.page(context, name, first_parked - 1, 1)).events
+            []
+            if first_parked is None
+            else (await dead_letters.page(context, name, first_parked - 1, 1)).events
         )
         require_same(self._context, name, created_us)
-        if events and (event := events[0]).position == first_parked and not event.replaying:
-            # A new leader records a replayed event as parked while it delivers it, in case the event crashes the node.
-            # Only that leader can tell such an event from one that is parked for good.
-            in_flight = (
-                delivery := self._progress.delivery_of(name)
-            ) is not None and first_parked in delivery.window
-            if not in_flight and (context.leadership.serves or event.reason != NODE_STOPPED):
-                raise EventParked(name, first_parked, event.reason)
+        if events and events[0].position == first_parked:
+            raise EventParked(name, first_parked, events[0].reason)
         return first_replayed is not None or first_parked is not None

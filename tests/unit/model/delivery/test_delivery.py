@@ -28,7 +28,7 @@ def test_events_come_in_position_order_across_streams() -> None:
 def test_a_count_of_one_leases_one_event_each_time() -> None:
     bench = Bench("aaa")
     assert [bench.lease(count=1) for _ in range(4)] == [[1], [2], [3], []]
-    assert bench.delivery.ready("c") == 0
+    assert bench.delivery.sender.ready("c") == 0
 
 
 def test_redeliveries_come_first_and_in_position_order() -> None:
@@ -63,7 +63,7 @@ def test_the_checkpoint_advances_only_over_contiguous_settled_events() -> None:
 
 def test_the_checkpoint_skips_positions_that_do_not_match() -> None:
     bench = Bench("a")
-    bench.delivery.offer((), 7)
+    bench.delivery.intake.offer((), 7)
     bench.lease()
     assert bench.delivery.settled_through == 0
     bench.ack(1)
@@ -99,7 +99,7 @@ def test_an_ack_that_includes_a_reassigned_lease_settles_nothing() -> None:
     bench.later(100)
     assert bench.lease("other", count=1) == [1]
     with pytest.raises(LeaseExpired) as caught:
-        bench.delivery.ack(late, bench.now_ms, HEAD)
+        bench.delivery.leases.ack(late, bench.now_ms, HEAD)
     assert caught.value.facts["leases"] == [late[0].token]
     assert bench.delivery.in_flight == 1
     assert bench.delivery.unreplicated == 1  # the only pending change is the lease timeout of event 1
@@ -119,16 +119,16 @@ def test_repeating_an_ack_succeeds() -> None:
     bench.lease()
     again = bench.tokens(2)
     for _ in range(2):
-        bench.delivery.ack(again, bench.now_ms, HEAD)
+        bench.delivery.leases.ack(again, bench.now_ms, HEAD)
     bench.settle()
-    bench.delivery.ack(again, bench.now_ms, HEAD)
+    bench.delivery.leases.ack(again, bench.now_ms, HEAD)
     assert bench.delivery.unreplicated == 0
 
 
 def test_a_lease_that_was_never_issued_is_refused() -> None:
     bench = Bench("a")
     with pytest.raises(InvalidRequest):
-        bench.delivery.ack([Lease(1, 1, HEAD + 1, 1)], bench.now_ms, HEAD)
+        bench.delivery.leases.ack([Lease(1, 1, HEAD + 1, 1)], bench.now_ms, HEAD)
 
 
 def test_a_lease_from_a_later_term_raises_no_leader() -> None:
@@ -136,7 +136,7 @@ def test_a_lease_from_a_later_term_raises_no_leader() -> None:
     bench = Bench("a")
     for position in (1, HEAD + 1):
         with pytest.raises(NoLeader):
-            bench.delivery.ack([Lease(2, 1, position, 1)], bench.now_ms, HEAD)
+            bench.delivery.leases.ack([Lease(2, 1, position, 1)], bench.now_ms, HEAD)
 
 
 def test_a_lease_of_another_generation_settles_nothing() -> None:
@@ -144,14 +144,16 @@ def test_a_lease_of_another_generation_settles_nothing() -> None:
     bench.lease()
     for generation in (0, 2):
         with pytest.raises(LeaseExpired):
-            bench.delivery.ack([bench.tokens(1)[0]._replace(generation=generation)], bench.now_ms, HEAD)
+            bench.delivery.leases.ack(
+                [bench.tokens(1)[0]._replace(generation=generation)], bench.now_ms, HEAD
+            )
 
 
 def test_a_lease_token_is_not_reused_after_it_was_returned() -> None:
     bench = Bench("a")
     bench.lease()
     (first,) = bench.tokens(1)
-    bench.delivery.leave("c", bench.now_ms, lost=False)
+    bench.delivery.leases.leave("c", bench.now_ms, lost=False)
     assert not bench.delivery.is_idle
     bench.enter("c")
     bench.lease()
@@ -164,9 +166,9 @@ def test_only_leases_that_are_held_are_returned() -> None:
     stale = bench.tokens(1)
     bench.nack(1, delay_ms=0)
     bench.lease()
-    bench.delivery.return_leases([*stale, *bench.tokens(2)])
+    bench.delivery.leases.return_leases([*stale, *bench.tokens(2)])
     assert bench.lease() == [2]
-    assert bench.delivery._window.get(2).failures == 0
+    assert bench.delivery.window.get(2).failures == 0
 
 
 # -- failures ----------------------------------------------------------------------------------------
@@ -243,7 +245,7 @@ def test_nack_parks_and_skips() -> None:
 def test_only_the_first_lease_of_a_lost_consumer_counts_as_failed() -> None:
     bench = Bench("aaa", max_retries=0)
     bench.lease(count=2)
-    bench.delivery.leave("c", bench.now_ms, lost=True)
+    bench.delivery.leases.leave("c", bench.now_ms, lost=True)
     bench.enter("d")
     assert bench.lease("d") == [2, 3]
     bench.settle()
@@ -253,11 +255,11 @@ def test_only_the_first_lease_of_a_lost_consumer_counts_as_failed() -> None:
 def test_a_consumer_that_leaves_returns_its_leases_without_a_failure() -> None:
     bench = Bench("aa", max_retries=0)
     bench.lease()
-    bench.delivery.leave("c", bench.now_ms, lost=False)
+    bench.delivery.leases.leave("c", bench.now_ms, lost=False)
     assert bench.delivery.unreplicated == 0
     bench.enter("d")
     assert bench.lease("d") == [1, 2]
-    assert bench.delivery.redeliveries == 2
+    assert bench.delivery.sender.redeliveries == 2
 
 
 # -- consumers ---------------------------------------------------------------------------------------
@@ -267,14 +269,14 @@ def test_single_serves_the_first_consumer_and_the_next_stands_by() -> None:
     bench = Bench("aaa", "one", "two")
     assert bench.lease("two") == []
     assert bench.lease("one", 1) == [1]
-    bench.delivery.leave("one", bench.now_ms, lost=False)
+    bench.delivery.leases.leave("one", bench.now_ms, lost=False)
     assert bench.lease("two") == [1, 2, 3]
 
 
 @pytest.mark.parametrize("strategy", ["single", "round_robin", "by_stream"])
 def test_a_consumer_that_has_left_gets_nothing(strategy: str) -> None:
     bench = Bench("a", strategy=strategy)
-    bench.delivery.leave("c", bench.now_ms, lost=False)
+    bench.delivery.leases.leave("c", bench.now_ms, lost=False)
     assert bench.lease("c") == []
 
 
@@ -334,12 +336,12 @@ def test_consumer_names_are_unique_and_their_number_is_limited() -> None:
 def test_ack_through_settles_delivered_events_up_to_the_position() -> None:
     bench = Bench("aaaa")
     bench.lease(count=3)
-    bench.delivery.ack_through(2)
+    bench.delivery.leases.ack_through(2, 0)
     assert bench.settle().checkpoint == 2
     assert bench.delivery.in_flight == 1
     with pytest.raises(InvalidRequest):
-        bench.delivery.ack_through(4)
-    bench.delivery.ack_through(1)
+        bench.delivery.leases.ack_through(4, 0)
+    bench.delivery.leases.ack_through(1, 0)
     assert bench.delivery.unreplicated == 0
 
 
@@ -349,33 +351,33 @@ def test_ack_through_leaves_out_a_retry_and_what_it_holds(ordered, again, delay_
     bench = Bench("abab", ordered=ordered)
     bench.lease()
     bench.nack(1, delay_ms=delay_ms)
-    bench.delivery.ack_through(4)
+    bench.delivery.leases.ack_through(4, 0)
     bench.settle()
     bench.later(500)
     for position in again:
         assert bench.lease(count=1) == [position]
-        bench.delivery.ack_through(4)
+        bench.delivery.leases.ack_through(4, 0)
         bench.settle()
     assert bench.delivery.checkpoint == 4
 
 
 def test_ack_through_does_not_settle_undelivered_events() -> None:
     bench = Bench("aab")
-    bench.delivery.ready("c", frozenset("a"))
+    bench.delivery.sender.ready("c", frozenset("a"))
     assert bench.lease() == [3]
-    bench.delivery.ack_through(3)
+    bench.delivery.leases.ack_through(3, 0)
     assert bench.settle().settled == [3]
 
 
 def test_a_late_ack_through_is_refused_if_the_successor_has_an_event_that_the_caller_never_had() -> None:
     bench = Bench("ab", "one", "two")
-    bench.delivery.ready("one", frozenset("a"))
+    bench.delivery.sender.ready("one", frozenset("a"))
     assert bench.lease("one") == [2]
-    bench.delivery.leave("one", 0, lost=False)
-    bench.delivery.ready("two")
+    bench.delivery.leases.leave("one", 0, lost=False)
+    bench.delivery.sender.ready("two")
     assert bench.lease("two") == [1, 2]
     with pytest.raises(InvalidRequest, match="'two' has taken over from 'one'"):
-        bench.delivery.ack_through(2)
+        bench.delivery.leases.ack_through(2, 0)
     assert bench.delivery.in_flight == 2
 
 
@@ -385,7 +387,7 @@ def test_ack_through_leaves_out_the_events_that_the_predecessor_still_holds() ->
     bench.delivery.consumers.end_call("one", 0)
     bench.later(100)
     assert bench.lease("two") == [2]
-    bench.delivery.ack_through(2)
+    bench.delivery.leases.ack_through(2, 0)
     assert bench.settle().settled == [2]
 
 
@@ -394,9 +396,9 @@ def test_the_next_single_consumer_may_ack_through_a_position_that_its_predecesso
     bench.lease("one")
     bench.ack(3)
     bench.settle()
-    bench.delivery.leave("one", 0, lost=False)
+    bench.delivery.leases.leave("one", 0, lost=False)
     assert bench.lease("two") == [1, 2]
-    bench.delivery.ack_through(3)
+    bench.delivery.leases.ack_through(3, 0)
     assert bench.settle().checkpoint == 3
 
 
@@ -409,7 +411,7 @@ def test_the_turn_goes_to_a_consumer_that_waits_or_asks_next(is_waiting, times_o
     if times_out:
         bench.later(1_000)
     else:
-        bench.delivery.leave("first", 900, lost=False)
+        bench.delivery.leases.leave("first", 900, lost=False)
     if not is_waiting:
         bench.enter("next")
     assert (bench.lease("gone"), bench.lease("next")) == ([], [1])
@@ -425,10 +427,10 @@ def test_a_replay_does_not_raise_the_limit_of_ack_through() -> None:
     bench.replay()
     assert bench.lease(count=1) == [2]
     with pytest.raises(InvalidRequest):
-        bench.delivery.ack_through(2)
+        bench.delivery.leases.ack_through(2, 0)
     bench.ack(2)
     assert bench.lease() == [1]
-    bench.delivery.ack_through(1)
+    bench.delivery.leases.ack_through(1, 0)
     assert bench.settle().checkpoint == 2
 
 
@@ -439,7 +441,7 @@ def test_ack_through_leaves_out_a_replay_that_came_after_the_position() -> None:
     bench.settle()
     bench.replay()
     assert bench.lease() == [2]
-    bench.delivery.ack_through(3)
+    bench.delivery.leases.ack_through(3, 0)
     assert bench.settle().checkpoint == 3
     assert bench.parked() == [2]
 
@@ -447,12 +449,12 @@ def test_ack_through_leaves_out_a_replay_that_came_after_the_position() -> None:
 def test_events_that_were_never_sent_do_not_count_as_delivered() -> None:
     bench = Bench("aa")
     delivery = bench.delivery
-    items = delivery.lease("c", 2, 0)
-    delivery.mark_sent(items[:1])
+    items = delivery.sender.lease("c", 2, 0)
+    delivery.sender.mark_sent(items[:1])
     delivery.release(items)
-    assert (delivery.delivered, delivery.redeliveries) == (1, 0)
+    assert (delivery.sender.delivered, delivery.sender.redeliveries) == (1, 0)
     assert bench.lease() == [1, 2]
-    assert (delivery.delivered, delivery.redeliveries) == (3, 1)
+    assert (delivery.sender.delivered, delivery.sender.redeliveries) == (3, 1)
 
 
 def test_redeliveries_include_events_that_an_earlier_leader_delivered() -> None:
@@ -462,29 +464,29 @@ def test_redeliveries_include_events_that_an_earlier_leader_delivered() -> None:
     bench.settle()
     bench.restart()
     bench.lease()
-    assert bench.delivery.redeliveries == 1
+    assert bench.delivery.sender.redeliveries == 1
 
 
 def test_events_are_found_and_settled_by_stream_and_version() -> None:
     bench = Bench("aab")
     bench.lease(count=2)
-    found = bench.delivery.find([("a", 2), ("b", 3), ("b", 9)])
+    found = bench.delivery.leases.find([("a", 2), ("b", 3), ("b", 9)])
     assert {key: item.position for key, item in found.items()} == {("a", 2): 2, ("b", 3): 3}
     with pytest.raises(LeaseExpired):
-        bench.delivery.ack_items(list(found.values()))
-    bench.delivery.ack_items([found["a", 2]])
+        bench.delivery.leases.ack_items(list(found.values()))
+    bench.delivery.leases.ack_items([found["a", 2]])
     assert bench.settle().settled == [2]
-    bench.delivery.ack_items([found["a", 2]])
+    bench.delivery.leases.ack_items([found["a", 2]])
     assert bench.delivery.unreplicated == 0
 
 
 def test_items_of_an_earlier_generation_settle_nothing() -> None:
     bench = Bench("a")
     bench.lease()
-    found = bench.delivery.find([("a", 1)])
+    found = bench.delivery.leases.find([("a", 1)])
     bench.delivery = bench.delivery.next_generation(bench.replica.state)
     with pytest.raises(LeaseExpired):
-        bench.delivery.ack_items(list(found.values()))
+        bench.delivery.leases.ack_items(list(found.values()))
 
 
 # -- bounds ------------------------------------------------------------------------------------------
@@ -493,16 +495,16 @@ def test_items_of_an_earlier_generation_settle_nothing() -> None:
 def test_capacity_counts_every_event_beyond_the_checkpoint() -> None:
     bench = Bench("aaaa", max_in_flight=3)
     most = 3 + AHEAD_ITEMS
-    assert bench.delivery.capacity() == most - 4
+    assert bench.delivery.intake.capacity() == most - 4
     bench.lease()
     bench.ack(2, 3)
     bench.settle()
-    assert bench.delivery.capacity() == most - 4
+    assert bench.delivery.intake.capacity() == most - 4
     bench.ack(1)
     bench.settle()
-    assert bench.delivery.capacity() == most - 1
+    assert bench.delivery.intake.capacity() == most - 1
     bench.append("a" * most)
-    assert bench.delivery.capacity() == 0
+    assert bench.delivery.intake.capacity() == 0
 
 
 def test_deadlines_of_settled_events_do_not_accumulate() -> None:
@@ -512,7 +514,7 @@ def test_deadlines_of_settled_events_do_not_accumulate() -> None:
         bench.append("a" * 100)
         bench.ack(*bench.lease())
         bench.settle()
-    assert len(bench.delivery._window._due) < 1_000
+    assert len(bench.delivery.window._due) < 1_000
     assert bench.delivery.next_deadline_ms() == 1_000_000
 
 
@@ -526,15 +528,15 @@ def test_the_counters_follow_leases_and_settlements() -> None:
     bench.delivery.take_settlement()
     assert (delivery.in_flight, delivery.waiting, delivery.unreplicated) == (1, 2, 0)
     bench.delivery.confirm()
-    assert (delivery.in_flight, delivery.waiting, delivery.delivered) == (1, 2, 3)
+    assert (delivery.in_flight, delivery.waiting, delivery.sender.delivered) == (1, 2, 3)
 
 
 def test_rows_are_kept_only_for_leased_events() -> None:
     bench = Bench("aa")
-    (item,) = bench.delivery.lease("c", 1, 0)
-    bench.delivery.free_rows()
+    (item,) = bench.delivery.sender.lease("c", 1, 0)
+    bench.delivery.intake.free_rows()
     assert item.row is not None
-    assert bench.delivery.find([("a", 2)])["a", 2].row is None
+    assert bench.delivery.leases.find([("a", 2)])["a", 2].row is None
 
 
 def test_a_delivery_is_idle_only_if_discarding_it_loses_nothing() -> None:

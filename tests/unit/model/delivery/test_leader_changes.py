@@ -11,7 +11,7 @@ import pytest
 
 from shoal.errors import LeaseExpired
 from shoal.model.delivery.lease_tokens import Lease
-from shoal.model.delivery.settlement import NODE_STOPPED
+from shoal.model.delivery.reasons import NODE_STOPPED
 from tests.support.fixtures.delivery import Bench
 
 HEAD = 1_000
@@ -26,9 +26,9 @@ def test_an_earlier_leaders_lease_settles_an_event_that_was_not_leased_again() -
     first, second = bench.tokens(1, 2)
     bench.restart()
     bench.lease(count=1)
-    bench.delivery.ack([second], bench.now_ms, HEAD)
+    bench.delivery.leases.ack([second], bench.now_ms, HEAD)
     with pytest.raises(LeaseExpired):
-        bench.delivery.ack([first], bench.now_ms, HEAD)
+        bench.delivery.leases.ack([first], bench.now_ms, HEAD)
     bench.ack(1)
     assert bench.settle().checkpoint == 2
 
@@ -51,26 +51,26 @@ def early() -> tuple[Bench, Lease, list[object]]:
 def test_an_earlier_leaders_lease_settles_an_event_that_is_not_read_yet() -> None:
     bench, token, rows = early()
     for _ in range(2):
-        bench.delivery.ack([token], bench.now_ms, HEAD)
-    assert bench.delivery.is_settled(2)
+        bench.delivery.leases.ack([token], bench.now_ms, HEAD)
+    assert bench.delivery.leases.is_settled(2)
     assert bench.settle().settled == [2]
     assert bench.delivery.unreplicated == 0
-    bench.delivery.offer(rows, 3)
+    bench.delivery.intake.offer(rows, 3)
     assert bench.lease() == [1, 3]
 
 
 def test_an_event_acked_before_it_is_read_is_not_delivered() -> None:
     bench, token, rows = early()
-    bench.delivery.ack([token], bench.now_ms, HEAD)
-    bench.delivery.offer(rows, 3)
+    bench.delivery.leases.ack([token], bench.now_ms, HEAD)
+    bench.delivery.intake.offer(rows, 3)
     assert bench.lease() == [1, 3]
     assert bench.settle().settled == [2]
 
 
 def test_an_early_ack_of_a_position_that_does_not_match_is_dropped() -> None:
     bench, token, _ = early()
-    bench.delivery.ack([token], bench.now_ms, HEAD)
-    bench.delivery.offer((), 3)
+    bench.delivery.leases.ack([token], bench.now_ms, HEAD)
+    bench.delivery.intake.offer((), 3)
     bench.settle()
     assert bench.delivery.unreplicated == 0
 
@@ -79,9 +79,9 @@ def test_an_early_nack_skips_or_is_refused() -> None:
     bench, token, rows = early()
     for action in ("retry", "park"):
         with pytest.raises(LeaseExpired):
-            bench.delivery.nack([token], action, bench.now_ms, HEAD)
-    bench.delivery.nack([token], "skip", bench.now_ms, HEAD)
-    bench.delivery.offer(rows, 3)
+            bench.delivery.leases.nack([token], action, bench.now_ms, HEAD)
+    bench.delivery.leases.nack([token], "skip", bench.now_ms, HEAD)
+    bench.delivery.intake.offer(rows, 3)
     assert bench.lease() == [1, 3]
 
 
@@ -91,7 +91,7 @@ def test_a_nack_of_an_earlier_leaders_lease_counts_once() -> None:
     tokens = bench.tokens(1)
     bench.restart()
     for _ in range(2):  # The consumer repeats its nack, as if the first response was lost.
-        bench.delivery.nack(tokens, "retry", bench.now_ms, HEAD, delay_ms=50)
+        bench.delivery.leases.nack(tokens, "retry", bench.now_ms, HEAD, delay_ms=50)
     assert bench.settle().attempts == [(1, 1)]
     assert bench.lease() == [2]
 
@@ -101,7 +101,7 @@ def test_a_nack_of_an_earlier_leaders_lease_parks() -> None:
     bench.lease()
     tokens = bench.tokens(1)
     bench.restart()
-    bench.delivery.nack(tokens, "park", bench.now_ms, HEAD, reason="bad")
+    bench.delivery.leases.nack(tokens, "park", bench.now_ms, HEAD, reason="bad")
     assert bench.lease() == []
     bench.settle()
     assert bench.replica.parked == {1: ("a", 1, False, "bad")}
@@ -121,12 +121,12 @@ def test_settled_events_are_not_redelivered() -> None:
 
 def test_only_possible_poison_events_have_their_attempt_recorded_before_delivery() -> None:
     bench = Bench("a", ordered=False)
-    assert not bench.delivery.must_record(bench.delivery.lease("c", 1, 0))
+    assert not bench.delivery.sender.must_record(bench.delivery.sender.lease("c", 1, 0))
     bench.restart()
     bench.append("a")
-    items = bench.delivery.lease("c", 9, 0)
-    assert bench.delivery.must_record(items)
-    assert not bench.delivery.must_record(items[1:])
+    items = bench.delivery.sender.lease("c", 9, 0)
+    assert bench.delivery.sender.must_record(items)
+    assert not bench.delivery.sender.must_record(items[1:])
     assert bench.settle().attempts == [(1, 1)]
 
 
@@ -139,7 +139,7 @@ def test_a_possible_poison_event_that_has_failed_is_delivered_alone() -> None:
     bench.restart()
     assert bench.lease() == [1]
     assert bench.lease() == []
-    assert bench.delivery.blocked_by_isolation
+    assert bench.delivery.sender.blocked_by_isolation
     bench.ack(1)
     assert bench.lease() == [2]
     bench.ack(2)
@@ -196,7 +196,7 @@ def test_a_timeout_and_a_late_nack_are_one_failure_while_the_event_waits_to_go_a
     assert bench.lease(count=1) == [2]
     bench.later(600)
     assert bench.lease() == []
-    assert bench.delivery.blocked_by_isolation
+    assert bench.delivery.sender.blocked_by_isolation
     bench.nack(1, delay_ms=0)
     bench.settle()
     assert bench.parked() == []
@@ -221,7 +221,7 @@ def test_a_returned_possible_poison_event_has_its_recorded_attempt_cleared() -> 
     bench.restart()
     bench.lease()
     bench.settle()
-    bench.delivery.leave("c", bench.now_ms, lost=False)
+    bench.delivery.leases.leave("c", bench.now_ms, lost=False)
     bench.settle()
     assert bench.replica.state.attempts == ()
 
@@ -233,15 +233,15 @@ def test_a_replayed_event_that_crashes_the_node_stays_parked() -> None:
     bench.settle()
     bench.replay()
     bench.restart()
-    items = bench.delivery.lease("c", 9, 0)
+    items = bench.delivery.sender.lease("c", 9, 0)
     assert [item.position for item in items] == [1]
-    assert bench.delivery.must_record(items)
+    assert bench.delivery.sender.must_record(items)
     bench.settle()
     assert bench.replica.parked[1] == ("a", 2, False, NODE_STOPPED)
     bench.restart()
     assert bench.lease() == [2]
     bench.settle()
-    bench.delivery.leave("c", bench.now_ms, lost=False)
+    bench.delivery.leases.leave("c", bench.now_ms, lost=False)
     bench.settle()
     assert bench.replica.parked[2][1:3] == (1, True)
 
@@ -253,14 +253,14 @@ def test_a_replay_requested_after_the_restart_is_not_a_possible_poison_event() -
     bench.settle()
     bench.restart()
     bench.replay()
-    assert not bench.delivery.must_record(bench.delivery.lease("c", 1, 0))
+    assert not bench.delivery.sender.must_record(bench.delivery.sender.lease("c", 1, 0))
 
 
 def test_events_appended_after_the_restart_are_not_possible_poison_events() -> None:
     bench = Bench("")
     bench.restart()
     bench.append("a")
-    assert not bench.delivery.must_record(bench.delivery.lease("c", 1, 0))
+    assert not bench.delivery.sender.must_record(bench.delivery.sender.lease("c", 1, 0))
 
 
 # -- reverted settlements ----------------------------------------------------------------------------
@@ -275,7 +275,7 @@ def test_leases_continue_when_their_settlement_is_reverted() -> None:
     bench.delivery.revert(bench.now_ms)
     assert (bench.delivery.in_flight, bench.delivery.checkpoint) == (3, 0)
     assert bench.lease() == []
-    bench.delivery.ack([first], bench.now_ms, HEAD)
+    bench.delivery.leases.ack([first], bench.now_ms, HEAD)
     assert bench.settle().checkpoint == 1
     bench.later(100)
     assert bench.lease() == [2, 3]
@@ -296,7 +296,7 @@ def test_a_reverted_ack_of_a_consumer_that_has_left_causes_a_redelivery() -> Non
     bench.lease("one", 1)
     bench.ack(1)
     bench.delivery.take_settlement()
-    bench.delivery.leave("one", bench.now_ms, lost=False)
+    bench.delivery.leases.leave("one", bench.now_ms, lost=False)
     assert bench.lease("two") == []
     bench.delivery.revert(bench.now_ms)
     assert bench.lease("two") == [1, 2]
@@ -381,7 +381,7 @@ def test_a_late_nack_of_a_later_event_does_not_block_an_ordered_stream() -> None
     bench.lease()
     (late,) = bench.tokens(2)
     bench.restart("c")
-    bench.delivery.nack([late], "retry", bench.now_ms, HEAD, delay_ms=0)
+    bench.delivery.leases.nack([late], "retry", bench.now_ms, HEAD, delay_ms=0)
     assert bench.lease(count=1) == [1]
     bench.ack(1)
     bench.settle()
@@ -416,7 +416,7 @@ def test_only_the_first_event_of_an_expired_batch_counts_as_failed() -> None:
         assert bench.lease() == [1, 2, 3]
         bench.later(30_000)
     assert bench.lease() == [2, 3]
-    assert [bench.delivery._window.get(at).failures for at in (2, 3)] == [0, 0]
+    assert [bench.delivery.window.get(at).failures for at in (2, 3)] == [0, 0]
     bench.later(30_000)
     assert bench.lease() == [2, 3]
     bench.settle()
@@ -428,7 +428,7 @@ def test_an_unsettled_event_between_replayed_ones_keeps_its_place() -> None:
     bench = Bench("aaa", ordered=True)
     bench.lease()
     bench.nack(3, action="park")
-    bench.delivery._transitions.overtake_unsettled(1)
+    bench.delivery._events.overtake_unsettled(1)
     bench.settle()
     bench.replay()
     assert bench.parked() == [1, 3]

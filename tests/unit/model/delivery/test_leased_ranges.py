@@ -67,15 +67,15 @@ class Leader:
         delivery.consumers.continue_series(name, None if self.random.random() < 0.8 else "lost")
         count, tokens = self.random.randint(1, 6), list[str]()
         for _ in range(self.random.randint(1, 2)):
-            after = delivery.scanned // 2  # only even positions match
+            after = delivery.intake.scanned // 2  # only even positions match
             rows = [row_of(2 * at, "abc"[at % 3]) for at in range(after + 1, after + 1 + count)]
-            rows = rows[: max(0, count - delivery.ready(name))]
-            batch = delivery.lease_range(name, rows, self.now_ms) if self.ranges else []
-            delivery.offer(() if batch else rows, 2 * (after + len(rows)))
+            rows = rows[: max(0, count - delivery.sender.ready(name))]
+            batch = delivery.sender.lease_range(name, rows, self.now_ms) if self.ranges else []
+            delivery.intake.offer(() if batch else rows, 2 * (after + len(rows)))
             if not batch:
-                items = delivery.lease(name, count, self.now_ms)
-                delivery.mark_sent(items)
-                batch = [delivery.lease_of(item).token for item in items]
+                items = delivery.sender.lease(name, count, self.now_ms)
+                delivery.sender.mark_sent(items)
+                batch = [delivery.sender.lease_of(item).token for item in items]
             tokens += batch
             if self.random.random() < 0.8:
                 break
@@ -94,7 +94,7 @@ class Leader:
         if self.delivery.ack_range(tokens, self.now_ms):
             self.range_acks += 1
         else:
-            self.delivery.ack([*map(read_lease, tokens)], self.now_ms, self.replica.position)
+            self.delivery.leases.ack([*map(read_lease, tokens)], self.now_ms, self.replica.position)
 
     def some_leases(self) -> list[Any]:
         recent = self.given[-6:]
@@ -103,32 +103,36 @@ class Leader:
     def ack(self) -> None:
         leases = self.some_leases()
         if not self.delivery.ack_range([lease.token for lease in leases], self.now_ms):
-            self.delivery.ack(leases, self.now_ms, self.replica.position)
+            self.delivery.leases.ack(leases, self.now_ms, self.replica.position)
 
     def nack(self) -> None:
         action: Any = self.random.choice(["retry", "park", "skip"])
-        self.delivery.nack(self.some_leases(), action, self.now_ms, self.replica.position)
+        self.delivery.leases.nack(self.some_leases(), action, self.now_ms, self.replica.position)
 
     def extend(self) -> None:
-        self.delivery.extend(self.some_leases(), self.now_ms, self.replica.position)
+        self.delivery.leases.extend(self.some_leases(), self.now_ms, self.replica.position)
 
     def release(self) -> None:
-        self.delivery.return_leases(self.some_leases())
+        self.delivery.leases.return_leases(self.some_leases())
 
     def ack_through(self) -> None:
-        self.delivery.ack_through(max(0, self.delivery.scanned - self.random.randint(0, 4)))
+        self.delivery.leases.ack_through(max(0, self.delivery.intake.scanned - self.random.randint(0, 4)))
 
     def find(self) -> list[Any]:
-        return sorted(self.delivery.find([(stream_id, self.delivery.scanned) for stream_id in "abc"]))
+        return sorted(
+            self.delivery.leases.find([(stream_id, self.delivery.intake.scanned) for stream_id in "abc"])
+        )
 
     def is_settled(self) -> list[bool]:
-        return [self.delivery.is_settled(lease.position) for lease in self.some_leases()]
+        return [self.delivery.leases.is_settled(lease.position) for lease in self.some_leases()]
 
     def positions(self) -> set[int]:
-        return self.delivery.handed_out() | self.delivery.window.positions()
+        return self.delivery.leases.handed_out() | self.delivery.window.positions()
 
     def leave(self) -> None:
-        self.delivery.leave(self.random.choice(CONSUMERS), self.now_ms, lost=self.random.random() < 0.5)
+        self.delivery.leases.leave(
+            self.random.choice(CONSUMERS), self.now_ms, lost=self.random.random() < 0.5
+        )
 
     def wait(self) -> list[str]:
         self.now_ms += self.random.choice([1, 10, 60, 100])
@@ -140,7 +144,7 @@ class Leader:
     def replay(self) -> None:
         self.delivery.replay(self.replica.replay())
         loaded = self.delivery.window.positions()
-        self.delivery.offer_parked(each for each in self.replica.replaying() if each.position not in loaded)
+        self.delivery.stored.offer(each for each in self.replica.replaying() if each.position not in loaded)
 
     def replicate(self) -> None:
         if self.settlement is None:
@@ -155,7 +159,7 @@ class Leader:
 
     def restart(self) -> None:
         self.term += 1
-        through = self.random.choice([0, self.delivery.scanned])
+        through = self.random.choice([0, self.delivery.intake.scanned])
         extended = {lease.position: self.now_ms + 50 for lease in self.some_leases()[:1]}
         self.delivery = Delivery(
             self.replica.state,
@@ -186,5 +190,5 @@ def test_a_push_consumer_that_let_a_lease_expire_gets_no_range() -> None:
     assert bench.lease("ann") == [1]
     bench.ack(1)
     bench.settle()
-    bench.delivery.leave("ann", bench.now_ms, lost=False)
-    assert bench.delivery.lease_range("bob", [row_of(2)], bench.now_ms) == []
+    bench.delivery.leases.leave("ann", bench.now_ms, lost=False)
+    assert bench.delivery.sender.lease_range("bob", [row_of(2)], bench.now_ms) == []

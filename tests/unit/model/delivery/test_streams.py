@@ -39,7 +39,7 @@ def test_a_stream_can_move_to_another_consumer_once_its_settlement_is_decided() 
 def test_a_stream_moves_to_another_consumer_when_its_consumer_leaves() -> None:
     bench = by_stream("aa")
     bench.lease("one", 2)
-    bench.delivery.leave("one", bench.now_ms, lost=False)
+    bench.delivery.leases.leave("one", bench.now_ms, lost=False)
     assert bench.lease("two") == [1, 2]
 
 
@@ -69,10 +69,10 @@ def test_a_silent_consumer_keeps_its_stream_until_its_leases_expire() -> None:
 def test_ready_events_are_counted_per_consumer() -> None:
     bench = by_stream("aaab")
     bench.lease("one", 1)
-    assert (bench.delivery.ready("one"), bench.delivery.ready("two")) == (3, 1)
+    assert (bench.delivery.sender.ready("one"), bench.delivery.sender.ready("two")) == (3, 1)
     bench.ack(1)
     bench.settle()
-    assert (bench.delivery.ready("one"), bench.delivery.ready("two")) == (3, 3)
+    assert (bench.delivery.sender.ready("one"), bench.delivery.sender.ready("two")) == (3, 3)
 
 
 def test_queues_of_consumers_that_left_are_removed() -> None:
@@ -84,8 +84,8 @@ def test_queues_of_consumers_that_left_are_removed() -> None:
         assert len(bench.lease(name)) == 1
         bench.ack(number + 1)
         bench.settle()
-        bench.delivery.leave(name, 0, lost=False)
-    turns = bench.delivery._transitions.ready_queues
+        bench.delivery.leases.leave(name, 0, lost=False)
+    turns = bench.delivery._events.ready_queues
     assert (turns._lanes, turns._queues, turns._ready) == ({}, {}, {})
 
 
@@ -94,8 +94,8 @@ def test_stale_queue_entries_do_not_accumulate() -> None:
     bench.append("b")
     for _ in range(500):
         assert bench.lease("two", 1) == [1]
-        bench.delivery.release([bench.delivery._window.get(1)])
-    assert len(bench.delivery._transitions.ready_queues._queues[""]) < 200
+        bench.delivery.release([bench.delivery.window.get(1)])
+    assert len(bench.delivery._events.ready_queues._queues[""]) < 200
 
 
 def test_the_cost_of_a_lease_does_not_depend_on_the_backlog_of_another_stream() -> None:
@@ -165,7 +165,7 @@ def test_a_nack_of_several_fails_only_the_first_of_a_stream() -> None:
     bench = Bench("aaa", ordered=True)
     bench.lease()
     bench.nack(3, 2, 1, delay_ms=0)
-    assert [bench.delivery._window.get(at).failures for at in (1, 2, 3)] == [1, 0, 0]
+    assert [bench.delivery.window.get(at).failures for at in (1, 2, 3)] == [1, 0, 0]
 
 
 def test_an_ordered_stream_is_leased_to_one_consumer_at_a_time() -> None:
@@ -290,7 +290,7 @@ def test_an_overtaken_event_is_passed_only_once_that_is_stored() -> None:
     bench.lease()
     bench.ack(2)
     bench.settle()
-    bench.delivery._transitions.overtake_unsettled(2)
+    bench.delivery._events.overtake_unsettled(2)
     assert bench.delivery.settled_through == 0
     bench.settle()
     assert bench.delivery.settled_through == 2
@@ -299,7 +299,7 @@ def test_an_overtaken_event_is_passed_only_once_that_is_stored() -> None:
 def test_an_overtaken_event_gets_no_fresh_retries() -> None:
     bench = Bench("a", max_retries=1)
     bench.nack(*bench.lease(), delay_ms=0)
-    bench.delivery._transitions.overtake_unsettled(1)
+    bench.delivery._events.overtake_unsettled(1)
     bench.settle()
     assert not bench.delivery.window
     bench.load_replays()
@@ -340,9 +340,9 @@ def test_a_replay_requested_while_the_event_is_being_parked_again_is_not_missed(
     settlement = bench.delivery.take_settlement()
     bench.replica.settle(settlement, 1)
     bench.replay()
-    assert bench.delivery.replays_after is None
+    assert bench.delivery.stored.scan_after is None
     bench.delivery.confirm()
-    assert bench.delivery.replays_after == 0
+    assert bench.delivery.stored.scan_after == 0
     bench.load_replays()
     assert bench.lease() == [1]
 
@@ -350,10 +350,10 @@ def test_a_replay_requested_while_the_event_is_being_parked_again_is_not_missed(
 def test_replays_of_an_ordered_stream_stop_where_one_is_parked_again() -> None:
     bench = parked("aaa", 1, ordered=True, max_retries=0)
     bench.delivery.replay(bench.replica.replay())
-    bench.delivery.offer_parked(bench.replica.replaying()[:2])
+    bench.delivery.stored.offer(bench.replica.replaying()[:2])
     assert bench.lease(count=1) == [1]
     bench.nack(1)
-    bench.delivery.offer_parked(bench.replica.replaying()[2:])
+    bench.delivery.stored.offer(bench.replica.replaying()[2:])
     assert bench.lease() == []
     bench.settle()
     assert bench.parked() == [1, 2, 3]
@@ -365,22 +365,22 @@ def test_replays_of_an_ordered_stream_stop_where_one_is_parked_again() -> None:
 def test_replays_of_other_events_continue_in_an_unordered_subscription() -> None:
     bench = parked("aaa", 1, 2, max_retries=0)
     bench.replica.replay()
-    bench.delivery.offer_parked(bench.replica.replaying()[:1])
+    bench.delivery.stored.offer(bench.replica.replaying()[:1])
     bench.lease()
     bench.nack(1)
-    bench.delivery.offer_parked(bench.replica.replaying()[1:])
+    bench.delivery.stored.offer(bench.replica.replaying()[1:])
     assert bench.lease() == [2]
 
 
 def test_a_new_event_follows_a_replay_that_is_loaded_and_joins_one_that_is_not() -> None:
     bench = parked("ab", 1, 2, ordered=True)
     bench.replica.replay()
-    bench.delivery.offer_parked(bench.replica.replaying()[:1])
+    bench.delivery.stored.offer(bench.replica.replaying()[:1])
     bench.append("ab")
     assert bench.lease() == [1, 3]
     bench.settle()
     assert [each.position for each in bench.replica.replaying()] == [1, 2, 4]
-    assert bench.delivery.replays_after == 0
+    assert bench.delivery.stored.scan_after == 0
     bench.load_replays()
     assert bench.lease() == [2, 4]
 
@@ -388,12 +388,12 @@ def test_a_new_event_follows_a_replay_that_is_loaded_and_joins_one_that_is_not()
 def test_replays_continue_when_the_settlement_that_stops_them_is_reverted() -> None:
     bench = parked("aa", 1, ordered=True, max_retries=0)
     bench.replica.replay()
-    bench.delivery.offer_parked(bench.replica.replaying()[:1])
+    bench.delivery.stored.offer(bench.replica.replaying()[:1])
     bench.lease()
     bench.nack(1)
     bench.delivery.take_settlement()
     bench.delivery.revert(bench.now_ms)
-    bench.delivery.offer_parked(bench.replica.replaying()[1:])
+    bench.delivery.stored.offer(bench.replica.replaying()[1:])
     assert bench.lease() == [1, 2]
 
 
@@ -424,7 +424,7 @@ def test_a_slow_stream_stays_in_order_when_the_checkpoint_passes_a_part_of_it() 
 def test_new_events_are_parked_while_part_of_a_stream_is_replayed() -> None:
     bench = parked("aa", 1, ordered=True)
     bench.delivery.replay([1])
-    bench.delivery.offer_parked(bench.replica.records()[:1])
+    bench.delivery.stored.offer(bench.replica.records()[:1])
     bench.append("a")
     bench.lease()
     bench.ack(1)
@@ -444,7 +444,7 @@ def test_a_stream_continues_when_all_its_parked_events_are_settled() -> None:
 def test_capacity_counts_replays() -> None:
     bench = parked("a", 1, max_in_flight=1)
     bench.replay()
-    assert bench.delivery.capacity() == AHEAD_ITEMS
+    assert bench.delivery.intake.capacity() == AHEAD_ITEMS
 
 
 def test_a_replay_in_flight_does_not_hold_back_the_checkpoint() -> None:
@@ -458,7 +458,7 @@ def test_a_replay_in_flight_does_not_hold_back_the_checkpoint() -> None:
 def test_replays_keep_their_stream_order_in_whatever_order_they_are_loaded() -> None:
     bench = parked("aa", 1, ordered=True)
     for each in reversed(bench.replica.records()):
-        bench.delivery.offer_parked([each])
+        bench.delivery.stored.offer([each])
     assert bench.lease() == [1, 2]
     bench.nack(1, delay_ms=100)
     assert bench.lease() == []
@@ -480,7 +480,7 @@ def test_a_redelivery_gets_a_new_lease_token() -> None:
     for _ in range(3):
         bench.lease()
         given += bench.tokens(1)
-        bench.delivery.release([bench.delivery._window.get(1)])
+        bench.delivery.release([bench.delivery.window.get(1)])
     bench.lease()
     bench.nack(1, action="park")
     bench.settle()

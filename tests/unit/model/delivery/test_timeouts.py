@@ -15,7 +15,7 @@ HEAD = 1_000
 def pushed(streams: str, **options: Any) -> Bench:
     """Returns a `Bench` that has pushed all events to consumer `me`. The ack and consumer timeouts are 100 ms."""
     bench = Bench("", "first", **{"ack_timeout_ms": 100, "consumer_timeout_ms": 100, **options})
-    bench.delivery.leave("first", 0, lost=False)
+    bench.delivery.leases.leave("first", 0, lost=False)
     bench.delivery.consumers.begin_call("me", 0, pushed=True)
     bench.append(streams)
     assert bench.more("me") == list(range(1, len(streams) + 1))
@@ -23,7 +23,7 @@ def pushed(streams: str, **options: Any) -> Bench:
 
 
 def failures(bench: Bench, *positions: int) -> list[int]:
-    return [bench.delivery._window.get(position).failures for position in positions]
+    return [bench.delivery.window.get(position).failures for position in positions]
 
 
 # -- slow consumers ----------------------------------------------------------------------------------
@@ -36,7 +36,7 @@ def test_the_timeout_applies_to_the_event_that_the_consumer_is_processing() -> N
         assert bench.more("me") == []
         bench.ack(position)
     assert bench.settle().checkpoint == 10
-    assert bench.delivery.redeliveries == 0
+    assert bench.delivery.sender.redeliveries == 0
 
 
 @pytest.mark.parametrize("strategy", ["single", "round_robin", "by_stream"])
@@ -57,7 +57,7 @@ def test_a_consumer_that_calls_again_regains_expired_leases_that_were_not_reassi
     bench.later(100)
     assert bench.lease("other", 2) == [1, 2]
     bench.ack(2)
-    bench.delivery.extend(bench.tokens(3), bench.now_ms, HEAD)
+    bench.delivery.leases.extend(bench.tokens(3), bench.now_ms, HEAD)
     assert bench.lease("other") == []
     bench.ack(3, 4, 1)
     assert bench.settle().checkpoint == 4
@@ -107,8 +107,8 @@ def test_a_skipped_event_is_redelivered_and_the_other_leases_stay() -> None:
     assert bench.more("me") == [1]
     assert bench.delivery.in_flight == 3
     # The original lease is still valid after redelivery to the same consumer.
-    bench.delivery.ack(first, bench.now_ms, HEAD)
-    assert bench.delivery.is_settled(1)
+    bench.delivery.leases.ack(first, bench.now_ms, HEAD)
+    assert bench.delivery.leases.is_settled(1)
 
 
 def test_a_lost_pull_is_redelivered_while_its_consumer_works_on_the_next() -> None:
@@ -142,7 +142,7 @@ def test_a_consumer_that_prefetches_gets_each_event_once() -> None:
         if position == 3:
             assert bench.lease() == [7, 8, 9]
     assert bench.settle().checkpoint == 9
-    assert bench.delivery.redeliveries == 0
+    assert bench.delivery.sender.redeliveries == 0
 
 
 def test_a_late_ack_counts_also_when_its_consumer_was_given_the_event_again() -> None:
@@ -151,7 +151,7 @@ def test_a_late_ack_counts_also_when_its_consumer_was_given_the_event_again() ->
     late = bench.tokens(1, 2)
     bench.later(100)
     assert bench.lease() == [1, 2]
-    bench.delivery.ack(late, bench.now_ms, HEAD)
+    bench.delivery.leases.ack(late, bench.now_ms, HEAD)
     bench.ack(1, 2)
     assert bench.settle().checkpoint == 2
 
@@ -163,7 +163,7 @@ def test_extending_a_lease_restarts_its_timeout() -> None:
     bench = pushed("aaa")
     for _ in range(5):
         bench.later(90)
-        bench.delivery.extend(bench.tokens(1), bench.now_ms, HEAD)
+        bench.delivery.leases.extend(bench.tokens(1), bench.now_ms, HEAD)
     assert bench.delivery.next_deadline_ms() == 550
     bench.ack(1, 2, 3)
     assert bench.settle().checkpoint == 3
@@ -176,7 +176,7 @@ def test_extending_one_lease_keeps_the_leases_queued_behind_it() -> None:
     bench.ack(2)
     for _ in range(3):
         bench.later(90)
-        bench.delivery.extend(bench.tokens(1), bench.now_ms, HEAD)
+        bench.delivery.leases.extend(bench.tokens(1), bench.now_ms, HEAD)
         assert bench.lease("other") == []
 
 
@@ -185,9 +185,9 @@ def test_a_settled_lease_can_be_extended_and_a_nacked_one_cannot() -> None:
     tokens = bench.tokens(1, 2)
     bench.ack(1)
     bench.nack(2, delay_ms=1_000)
-    bench.delivery.extend(tokens[:1], bench.now_ms, HEAD)
+    bench.delivery.leases.extend(tokens[:1], bench.now_ms, HEAD)
     with pytest.raises(LeaseExpired):
-        bench.delivery.extend(tokens, bench.now_ms, HEAD)
+        bench.delivery.leases.extend(tokens, bench.now_ms, HEAD)
     assert bench.delivery.next_deadline_ms() == 1_000
 
 
@@ -200,12 +200,12 @@ def test_a_new_leader_honours_an_extension_that_arrives_before_redelivery(read: 
         bench.rows = []
     bench.restart()
     if not read:
-        bench.delivery.scanned = 0
-    bench.delivery.extend(tokens, bench.now_ms, HEAD)
+        bench.delivery.intake.scanned = 0
+    bench.delivery.leases.extend(tokens, bench.now_ms, HEAD)
     if not read:
-        bench.delivery.offer(rows, 3)
+        bench.delivery.intake.offer(rows, 3)
     assert bench.lease() == [1, 3]
-    bench.delivery.ack(tokens, bench.now_ms, HEAD)
+    bench.delivery.leases.ack(tokens, bench.now_ms, HEAD)
     bench.ack(1, 3)
     assert bench.settle().checkpoint == 3
 
@@ -215,7 +215,7 @@ def test_a_lease_extended_at_a_new_leader_and_then_abandoned_is_redelivered() ->
     bench.lease()
     tokens = bench.tokens(1)
     bench.restart()
-    bench.delivery.extend(tokens, bench.now_ms, HEAD)
+    bench.delivery.leases.extend(tokens, bench.now_ms, HEAD)
     assert bench.lease() == [2]
     bench.ack(2)
     bench.later(100)
@@ -228,16 +228,16 @@ def test_a_new_leader_temporarily_keeps_the_leases_that_its_predecessor_extended
     bench.lease()
     tokens = bench.tokens(1, 2)
     if set_aside:
-        bench.delivery._transitions.overtake_unsettled(3)
+        bench.delivery._events.overtake_unsettled(3)
         bench.settle()
         assert bench.replica.state.checkpoint == 3
     bench.restart(extended={1: 100, 2: 100})
     assert bench.lease() == [3]
     bench.later(90)
-    bench.delivery.extend(tokens[:1], bench.now_ms, HEAD)
+    bench.delivery.leases.extend(tokens[:1], bench.now_ms, HEAD)
     bench.later(10)
     assert bench.lease() == [2]
-    bench.delivery.ack(tokens[:1], bench.now_ms, HEAD)
+    bench.delivery.leases.ack(tokens[:1], bench.now_ms, HEAD)
     bench.ack(2, 3)
     assert bench.settle().checkpoint == 3
     assert bench.parked() == []
@@ -310,7 +310,7 @@ def test_one_event_that_waits_does_not_stop_the_others(strategy: str, ordered: b
     assert done == 25_001
     assert bench.replica.state.checkpoint > 20_000
     assert len(bench.replica.state.settled) < 5_000
-    assert bench.delivery.capacity() > 4_000
+    assert bench.delivery.intake.capacity() > 4_000
     bench.later(3_600_000)
     assert bench.lease() == [1]
     bench.ack(1)
@@ -328,7 +328,7 @@ def test_a_long_running_event_does_not_stop_the_others() -> None:
             bench.ack(*taken)
             bench.settle()
         bench.later(20_000)
-        bench.delivery.extend(bench.tokens(1), bench.now_ms, HEAD)
+        bench.delivery.leases.extend(bench.tokens(1), bench.now_ms, HEAD)
     assert bench.replica.state.checkpoint > 10_000
     bench.ack(1)
     bench.settle()
@@ -344,7 +344,7 @@ def test_a_stream_that_waits_does_not_stop_the_others(ordered: bool) -> None:
     assert bench.lease("slow", 1) == [1]
     quick, slow = 0, [1]
     for _ in range(15):
-        capacity = min(1_000, bench.delivery.capacity())
+        capacity = min(1_000, bench.delivery.intake.capacity())
         bench.append("a" * (capacity - 1) + "b")
         taken = bench.lease("quick", 1_000)
         quick += len(taken)
@@ -355,7 +355,7 @@ def test_a_stream_that_waits_does_not_stop_the_others(ordered: bool) -> None:
     while taken:
         bench.ack(*taken)
         bench.settle()
-        if bench.delivery.replays_after is not None:
+        if bench.delivery.stored.scan_after is not None:
             bench.load_replays()
         taken = bench.lease("slow", 1_000)
         slow = slow + taken

@@ -81,5 +81,5 @@ def test_work_on_the_previous_leaders_leases_keeps_the_turn() -> None:
     consumers.recall("busy", "busy", bench.now_ms, ())
     for _ in range(3):
         bench.later(TIMEOUT_MS - 1)
-        bench.delivery.extend(leases, bench.now_ms, 2)
+        bench.delivery.leases.extend(leases, bench.now_ms, 2)
     assert consumers.active() == "busy"

@@ -37,7 +37,15 @@ from shoal.http.protocol.pacing import LARGE_BYTES, LargeResponse
 from shoal.http.protocol.params import NoQuery, ReadQuery, whole
 from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.model.capabilities import ACTIVE_CONSUMER, AS_OF, CREATED, DEFAULTS, PULL_ID, RECEIVED
-from shoal.model.response_json import AllStats, Attended, Checkpoint, Processed, Replayed, Skipped
+from shoal.model.response_json import (
+    AllStats,
+    Attended,
+    Checkpoint,
+    FailingEvents,
+    Processed,
+    Replayed,
+    Skipped,
+)
 from shoal.store.api import SubscriptionCheck
 from shoal.store.common.read_memory import charged_to
 from shoal.store.subscriptions.subscriptions import LocalSubscriptions
@@ -409,6 +417,23 @@ async def parked(call: Call, query: bodies.ParkedRead) -> web.StreamResponse:
 
 
 @ROUTES.add(
+    "GET",
+    f"{_ONE}/failing",
+    "read",
+    "List the events that keep failing",
+    Response("The first events after `after` that keep failing", FailingEvents),
+    by_leader=True,
+)
+async def failing(call: Call, query: bodies.ParkedRead) -> web.StreamResponse:
+    """Respond with the events that have failed at least twice and are still retried, in the order of positions."""
+    found = await (await _own(call)).failing(call.subscription, query.after, call.page_limit(query.limit))
+    # Events may have failed while the subscription selected another stream.
+    return call.respond_with_data(
+        FailingEvents([each for each in found if call.access.allows(each.stream_id)])
+    )
+
+
+@ROUTES.add(
     "POST",
     f"{_ONE}/parked/replay",
     "append",
@@ -434,7 +459,7 @@ async def replay(call: Call, query: bodies.Replay) -> web.StreamResponse:
     by_leader=True,
 )
 async def skip(call: Call, query: bodies.Skip) -> web.StreamResponse:
-    """Discard parked events, and those that are retried without end. Other replayed events are not affected."""
+    """Discard parked events, and those that are retried without end. Other replays are not affected."""
     if await call.body():
         raise InvalidRequest(
             "a skip request must not have a body; to skip one event, pass ?position=", pointer=""
@@ -452,6 +477,7 @@ async def skip(call: Call, query: bodies.Skip) -> web.StreamResponse:
     "Restart a subscription after a given position",
     Response("The subscription", bodies.RestartedSubscription),
     Body(bodies.SentReset),
+    by_leader=True,
 )
 async def reset(call: Call, query: NoQuery) -> web.StreamResponse:
     """Restart the subscription's delivery from the given position."""

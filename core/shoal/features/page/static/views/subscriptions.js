@@ -1,4 +1,4 @@
-// The progress of subscriptions, and their parked events.
+// The progress of subscriptions, and their failing and parked events.
 
 import { get, hasRole, inStore, request, session } from "../api.js";
 import { h } from "../dom.js";
@@ -85,8 +85,9 @@ export async function subscriptionView({ name, after }, signal) {
 		await content.refresh();
 	}
 	const content = polled(signal, 2000, async () => {
-		const [stats, parked, { findings }] = await Promise.all([
+		const [stats, failing, parked, { findings }] = await Promise.all([
 			get(`${path}/stats`),
+			get(`${path}/failing`, { limit: PAGE_EVENTS }),
 			get(`${path}/parked`, { after, limit: PAGE_EVENTS }),
 			get(inStore("subscription-stats")),
 		]);
@@ -94,6 +95,7 @@ export async function subscriptionView({ name, after }, signal) {
 		return [
 			stack(troubles.map((each) => warning(finding(each)))),
 			progressCard(definition, stats, change),
+			failing.events.length > 0 && failingCard(failing.events, change),
 			!isProjection(stats) && parkedCard(stats, parked, after, change),
 		];
 	});
@@ -125,9 +127,32 @@ function progressCard({ type, selector }, stats, change) {
 				confirmButton(
 					"Skip to the end",
 					`Consumers never get the events up to position ${number(stats.head)} that they have not processed: at most ${count(stats.lag, "event")}. The events stay in the store.`,
-					reset(stats.head),
+					// A reset to the checkpoint itself would keep the events that wait behind a failing one.
+					reset(stats.checkpoint < stats.head ? stats.head : "end"),
 				),
 			),
+	);
+}
+
+function failingCard(events, change) {
+	const columns = {
+		Event: ({ stream_id, version, position }) =>
+			link("event", { stream: stream_id, version }, `position ${number(position)}`),
+		Stream: (event) => streamLink(event.stream_id),
+		"Last error": (event) => text(event.reason ?? "unknown", 500),
+		Attempts: (event) => number(event.attempts),
+	};
+	if (hasRole("append"))
+		columns.Actions = ({ position }) =>
+			confirmButton(
+				"Skip",
+				`Consumers never get the event at position ${number(position)} again, and its stream continues. The event stays in the store.`,
+				() => change("parked/skip", { query: { position } }),
+			);
+	return card(
+		"Events that keep failing",
+		table(columns, events),
+		events.length === PAGE_EVENTS && hint("These are the oldest. `shoal subscription failing` lists all."),
 	);
 }
 
@@ -150,11 +175,10 @@ function parkedCard(stats, { events, next }, after, change) {
 		Event: eventLink,
 		Stream: (event) => streamLink(event.stream_id),
 		Reason: (event) => text(event.reason, 500),
-		Attempts: (event) => `${event.attempts}${event.replaying ? ", being replayed" : ""}`,
+		Attempts: (event) => number(event.attempts),
 	};
 	if (hasRole("append"))
-		columns.Actions = ({ position, replaying }) =>
-			!replaying && actions("", `the event at position ${number(position)}`, { position });
+		columns.Actions = ({ position }) => actions("", `the event at position ${number(position)}`, { position });
 	return card(
 		null,
 		row(

@@ -1,0 +1,87 @@
+"""Lets the retries of events that keep failing take turns with all other events, so that neither side starves.
+
+Other events may pass the due retries `PASSES` times. Then the retries go first, beginning with the one that has been
+due for longest, until one of them fails. Retries also go when no other event is ready.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from itertools import islice
+from typing import Final
+
+from shoal.model.delivery.item import Item
+
+PASSES: Final = 1_000
+"""A consumer that dies at each retry handles this many other events with each start."""
+RETRY_BATCH_MS: Final = 1_000
+"""A batch has only as many retries as are expected to take this long, since new events must wait for all of them."""
+
+
+class Turns:
+    """The due retries of one subscription, by position, and whose turn it is."""
+
+    def __init__(self) -> None:
+        self._due = OrderedDict[int, None]()
+        self._passes_left = PASSES
+        self._retry_ms = 0.0
+        """How long a consumer has lately needed for one retry."""
+        self._inherited_failures: int | None = 0
+        """The sum of the failures under former leaders, until the first retry."""
+
+    def __len__(self) -> int:
+        return len(self._due)
+
+    def add(self, position: int, *, first: bool = False) -> None:
+        """Queue a retry that has become due. With `first`, it was sent but not tried, and gets its place back."""
+        self._due[position] = None
+        if first:
+            self._due.move_to_end(position, last=False)
+
+    def discard(self, position: int) -> None:
+        """Remove a retry from the queue, if it is there."""
+        self._due.pop(position, None)
+
+    def inherit(self, item: Item) -> None:
+        """Note an event that has failed under a former leader."""
+        if self._inherited_failures is not None:
+            self._inherited_failures += item.counted_failures
+
+    def front(self, count: int) -> list[int]:
+        """Return the positions of the next `count` retries."""
+        return [*islice(self._due, count)]
+
+    def next_retry(self) -> int:
+        """Return the position of the retry that goes now. There must be one."""
+        if self._inherited_failures is not None:
+            # A start forgets the queue. If the first retry ends the process, as in a program that embeds its store,
+            # each start would try the same event. But each also adds a failure, and so begins one event further on.
+            for position in self.front(self._inherited_failures % len(self._due)):
+                self._due.move_to_end(position)
+            self._inherited_failures = None
+        return next(iter(self._due))
+
+    @property
+    def retries_go_first(self) -> bool:
+        """Whether other events have had their turn."""
+        return self._passes_left <= 0
+
+    def retries_in_batch(self, count: int) -> int:
+        """Return how many of a batch's `count` events may be retries."""
+        return max(1, int(RETRY_BATCH_MS / self._retry_ms)) if self._retry_ms else count
+
+    def note_leases(self, others: int, *, has_retries: bool) -> None:
+        """Count a batch. While its retries are being tried, further consumers and workers get other events."""
+        if has_retries:
+            self._passes_left = PASSES
+        elif self._due:
+            self._passes_left -= others
+
+    def note_outcome(self, item: Item, now_ms: int, *, succeeded: bool) -> None:
+        """Note how the delivery of an event has ended that had failed before. Call this before a failure is counted."""
+        batch = item.batch
+        if batch is not None:
+            batch.outcomes += 1
+            self._retry_ms = (now_ms - batch.leased_ms) / batch.outcomes
+        if item.is_retry:
+            self._passes_left = 0 if succeeded and self._due else PASSES
