@@ -87,7 +87,9 @@ async def test_events_that_no_longer_match_are_not_retried_or_replayed(store):
     await store.subscriptions.replay_parked("sub")
     assert positions(await pull(store, 1)) == [4]
     assert await nothing(store)
-    await eventually(lambda: store.subscriptions.parked("sub"), lambda found: positions(found) == [4])
+    await eventually(
+        lambda: store.subscriptions.stats("sub"), lambda found: (found.lag, found.parked) == (2, 0)
+    )
 
 
 async def test_a_parked_event_holds_back_the_added_events_of_its_stream(store):

@@ -242,7 +242,8 @@ async def test_parked_events_are_delivered_again_a_few_at_a_time(store):
     events = await pull(store, 2)
     assert positions(events) == [1, 2]
     assert await nothing(store)
-    assert [event.replaying for event in await store.subscriptions.parked("sub")] == [True] * 2 + [False] * 3
+    stats = await store.subscriptions.stats("sub")
+    assert (stats.lag, stats.parked, positions(await store.subscriptions.parked("sub"))) == (2, 3, [3, 4, 5])
     await store.subscriptions.ack_leases("sub", leases(events))
     assert positions(await store.subscriptions.parked("sub")) == [3, 4, 5]
     assert await store.subscriptions.replay_parked("sub") == 3

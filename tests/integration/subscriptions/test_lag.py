@@ -84,7 +84,7 @@ async def test_an_event_that_is_parked_during_the_count_is_still_counted(tmp_pat
 
         async def read_then_park(context, query, *arguments):
             result = await read(context, query, *arguments)
-            if query is context.queries.parked_count and leases:
+            if leases:
                 await subscriptions.nack("sub", [leases.pop()], "park")
             return result
 

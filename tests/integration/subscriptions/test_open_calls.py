@@ -143,13 +143,16 @@ async def test_a_skip_that_timed_out_frees_its_stream_only_if_it_is_decided(
     assert await all_of(subscriptions) == ([2] if decided else [])
 
 
-async def test_a_reset_in_the_middle_of_a_replay_loses_none_of_it(node, subscriptions, monkeypatch):
+@pytest.mark.parametrize(("to", "left"), [(20, 20), ("end", 0)])
+async def test_a_reset_in_the_middle_of_a_replay_drops_it_only_if_it_goes_to_the_end(
+    to, left, node, subscriptions, monkeypatch
+):
     monkeypatch.setattr(parked_module, "REPLAY_ROWS", 5)
     await parked_events(node, subscriptions, 20)
     await subscriptions.replay_parked("sub")
     await subscriptions.pull("sub", 5)
-    await subscriptions.reset("sub", "end")
-    assert await all_of(subscriptions) == list(range(1, 21))
+    await subscriptions.reset("sub", to)
+    assert await all_of(subscriptions) == list(range(1, left + 1))
     assert await subscriptions.parked("sub") == []
 
 
@@ -467,7 +470,7 @@ async def test_retries_are_reported_a_minute_after_the_first_failure_until_they_
         await subscriptions.nack("sub", leases(await subscriptions.pull("sub")))
         clock.advance(30_000)
     await append(node)
-    failing, other = leases(await subscriptions.pull("sub"))
+    other, failing = leases([*await subscriptions.pull("sub"), *await subscriptions.pull("sub")])
     await subscriptions.ack_leases("sub", [other])
     assert await reported() == [
         (

@@ -371,14 +371,13 @@ class ReadyQueues:
     def _is_next(self, item: Item) -> bool:
         """Whether the event may be delivered without breaking the order of its stream.
 
-        That requires the stream's previous event, if any, to be settled or leased. If that one keeps failing, it must
-        be settled, or its stream would fill `max_in_flight` at each retry with events that only come back.
+        That requires the stream's previous event, if any, to be settled or leased.
         """
         # `before` and `after` link the events of a stream in the window, but only in an ordered subscription. SETTLING
         # means settled, but not replicated yet. This quick test looks only at the direct predecessor, so `_first`
         # confirms it with `_follows`, which also finds an unsettled event behind settled ones.
         before = item.before
-        return before is None or before.state == SETTLING or (before.state == LEASED and not before.is_retry)
+        return before is None or before.state in (SETTLING, LEASED)
 
     def _follows(self, item: Item) -> bool:
         """Whether every earlier event in the stream of `item` is settled, or is known to be with this consumer."""

@@ -26,7 +26,7 @@ from shoal.types import MAX_VERSION
 
 
 class StoredEvents:
-    """Decides which rows are read, and which events are stored. At most `most_failed` failed events stay loaded."""
+    """Decides what is loaded and what is stored. Up to `most_failed` events may wait for a retry in the window."""
 
     def __init__(self, events: Transitions, intake: Intake, most_failed: int) -> None:
         self._events = events
@@ -45,10 +45,13 @@ class StoredEvents:
         """Whether the table may have replays that could be delivered now."""
         return self.scan_after is not None or not all(map(self._is_held_up, self._followed))
 
-    @property
-    def backlog(self) -> int:
-        """How many events wait in the window, apart from those that have failed, and may wait for days."""
-        return self._events.waiting - len(self._events.failed.loaded)
+    def has_room(self, page: int) -> bool:
+        """Return whether further replays may be loaded, because at most about `page` of them wait in the window."""
+        events = self._events
+        settling = events.changes.settling
+        # Failed events may wait for days, and new ones may never cease to come. So neither kind counts.
+        waiting = len(events.window.replays) - len(events.failed.loaded) - events.in_flight - settling
+        return waiting <= page and settling <= events.options.max_in_flight + 2 * self._most_failed
 
     def _is_held_up(self, stream_id: str) -> bool:
         return self._events.options.ordered and self._events.failed.has_stream(stream_id)
@@ -69,6 +72,10 @@ class StoredEvents:
         taken = {name: self._followed.pop(name) for name in [*islice(self._followed, count)]}
         return {name: after for name, after in taken.items() if not self._is_held_up(name)}
 
+    def knows(self, position: int) -> bool:
+        """Return whether the event at `position` is in the window, or rests."""
+        return position in self._events.window or position in self._events.failed.resting
+
     def offer_failing(self, rows: Iterable[Parked], loaded: Container[int]) -> None:
         """Like `offer`, but take only the events that keep failing."""
         self.offer(filter(_keeps_failing, rows), loaded)
@@ -78,13 +85,13 @@ class StoredEvents:
         events = self._events
         intake = self._intake
         ordered = events.options.ordered
-        leaving = {
-            each.stream_id: each.position for each in sorted(self.parking(), key=_position, reverse=True)
-        }
+        # The rows behind these would only be stored again.
+        stored = sorted((each for each in self.parking() if each.replaying), key=_position, reverse=True)
+        leaving = {each.stream_id: each.position for each in stored}
         added: list[Item] = []
         for row in rows:
             position = row.position
-            if position in loaded or position in events.window or position in events.failed.resting:
+            if position in loaded or self.knows(position):
                 continue
             keeps_failing = _keeps_failing(row)
             # A row that is left out here is read again when its stream is followed.
@@ -156,18 +163,20 @@ class StoredEvents:
                 self._events.park(item, reason, replaying=replaying)
 
     def make_room(self, page: int) -> None:
-        """Store failed events and those behind them, if they keep others out. Replays need a backlog of `page`."""
+        """Store failed events and those behind them, if they keep others out. `page` is as in `has_room`."""
         events = self._events
         failed = events.failed.loaded
         if not failed:
             return
-        has_too_many = len(failed) > self._most_failed
-        if not (has_too_many or not self._intake.capacity() or (self.backlog > page and self.has_more)):
+        keeps_replays_out = not self.has_room(page) and self.has_more
+        if len(failed) <= self._most_failed and self._intake.capacity() and not keeps_replays_out:
             return
         for item in [each for each in failed.values() if each.state == WAITING or each.is_retry]:
             if item.after is not None:
                 self._store_waiting(item.later(), f"{BEHIND_FAILING}{item.position}", replaying=True)
-            if has_too_many and item.state == WAITING and not item.is_passed_over:
+        waiting = [each for each in failed.values() if each.state == WAITING and not each.is_passed_over]
+        if len(waiting) > self._most_failed:
+            for item in waiting:
                 events.rest(item)
 
     def note_settlement(self, settlement: Settlement) -> None:

@@ -112,7 +112,8 @@ class Transitions:
 
     def make_due(self, item: Item, *, first: bool = False) -> None:
         """End the wait of an event. It goes first, unless it keeps failing. `first` is as in `Turns.add`."""
-        if item.keeps_failing:
+        # An event without retries left needs no turn, since it is parked instead of being delivered.
+        if item.keeps_failing and item.known_failures <= self.options.max_retries:
             item.state = WAITING
             item.due_ms = TURN_MS
             self.turns.add(item.position, first=first)

@@ -49,10 +49,7 @@ class Activity:
         # Call this just before events can become due, which is when they are loaded or their retry delays end.
         # Otherwise the idle time before that would count as time in which they waited.
         if now_ms - self.nothing_due_ms >= SAMPLE_MS and not (
-            delivery.in_flight
-            or delivery.has_due_retries
-            or delivery.stored.has_more
-            or any(delivery.window.due())
+            delivery.in_flight or delivery.has_due_retries or any(delivery.window.due())
         ):
             self.nothing_due_ms = now_ms
 

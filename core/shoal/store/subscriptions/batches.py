@@ -26,7 +26,7 @@ from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.state.wakeup_index import WakeupIndex
 from shoal.store.subscriptions.ack_writer import AckWriter
-from shoal.store.subscriptions.parked import ParkedTable
+from shoal.store.subscriptions.parked import REPLAY_ROWS, ParkedTable
 from shoal.store.subscriptions.source import AHEAD_BYTES, EventCursor
 from shoal.types import Delivered
 
@@ -171,12 +171,13 @@ class Batches:
     def _lacks_room(self) -> bool:
         """Return whether events are unread because failed ones, and those behind them, have filled the window."""
         delivery = self._delivery
-        return bool(delivery.failed) and not (delivery.intake.capacity() or self.cursor.at_head)
+        may_lease = delivery.in_flight < delivery.options.max_in_flight
+        return bool(delivery.failed) and may_lease and not (delivery.intake.capacity() or self.cursor.at_head)
 
     async def _make_room(self) -> bool:
         """Move held-up events to the table, and return whether that has made room."""
         delivery = self._delivery
-        delivery.stored.make_room(0)
+        delivery.stored.make_room(REPLAY_ROWS)
         # After a failure, the writer reverts the changes, and so the window stays full.
         if delivery.unreplicated or delivery.is_full:
             await asyncio.wait([self._writer.request()])

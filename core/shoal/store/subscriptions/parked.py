@@ -106,7 +106,7 @@ class ParkedTable:
     def has_replays_to_load(self) -> bool:
         """Whether there may be further events to replay, and few enough events wait for delivery to load them."""
         stored = self._delivery.stored
-        return stored.backlog <= REPLAY_ROWS and stored.has_more and not self._is_paused()
+        return stored.has_more and stored.has_room(REPLAY_ROWS) and not self._is_paused()
 
     async def load_replays(self, count: int) -> None:
         """Make room in the window, and bring in further replays and the next `count` retries."""
@@ -146,7 +146,13 @@ class ParkedTable:
                 context.queries.replaying_of_streams, self._name, streams, count
             )
             stored.offer(chain(*pages), loaded)
-            streams = {rows[-1].stream_id: rows[-1].position for rows in pages if len(rows) == count}
+            # If a page's last row was left out, its stream is followed again when the reason for that has ended.
+            lasts = (rows[-1] for rows in pages if len(rows) == count)
+            streams = {
+                each.stream_id: each.position
+                for each in lasts
+                if each.position in loaded or self._delivery.stored.knows(each.position)
+            }
         finally:
             for stream_id, after in streams.items():
                 stored.follow(stream_id, after)

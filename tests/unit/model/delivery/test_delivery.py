@@ -12,6 +12,7 @@ import pytest
 from shoal.errors import AlreadyExists, InvalidRequest, LeaseExpired, NoLeader, TooBusy
 from shoal.model.delivery.consumers import MAX_CONSUMERS, Consumers
 from shoal.model.delivery.delivery import AHEAD_ITEMS, Delivery
+from shoal.model.delivery.intake import Handover
 from shoal.model.delivery.lease_tokens import Lease
 from tests.support.fixtures.delivery import Bench
 
@@ -194,12 +195,13 @@ def test_a_retry_is_immediate_without_backoff() -> None:
 
 
 def test_an_event_is_parked_when_its_retries_are_used_up() -> None:
-    bench = Bench("aa", max_retries=2, ack_timeout_ms=100)
+    bench = Bench("a", max_retries=2, ack_timeout_ms=100)
     for _ in range(2):
         bench.lease(count=1)
         bench.nack(1, delay_ms=0, reason="no")
     assert bench.settle().attempts == [(1, 2)]
     bench.lease(count=1)
+    bench.append("a")
     bench.later(100)
     assert bench.lease() == [2]
     bench.later(99)
@@ -356,7 +358,9 @@ def test_ack_through_leaves_out_a_retry_and_what_it_holds(ordered, again, delay_
     bench.later(500)
     for position in again:
         assert bench.lease(count=1) == [position]
-        bench.delivery.leases.ack_through(4, 0)
+        bench.delivery.leases.ack_through(4, 0)  # a repeat of the earlier request
+        assert bench.delivery.in_flight == 1
+        bench.delivery.leases.ack_through(position, 0)
         bench.settle()
     assert bench.delivery.checkpoint == 4
 
@@ -391,7 +395,7 @@ def test_ack_through_leaves_out_the_events_that_the_predecessor_still_holds() ->
     assert bench.settle().settled == [2]
 
 
-def test_the_next_single_consumer_may_ack_through_a_position_that_its_predecessor_has_settled() -> None:
+def test_the_next_single_consumer_settles_nothing_by_a_position_that_its_predecessor_has_settled() -> None:
     bench = Bench("abc", "one", "two")
     bench.lease("one")
     bench.ack(3)
@@ -399,6 +403,8 @@ def test_the_next_single_consumer_may_ack_through_a_position_that_its_predecesso
     bench.delivery.leases.leave("one", 0, lost=False)
     assert bench.lease("two") == [1, 2]
     bench.delivery.leases.ack_through(3, 0)
+    assert bench.delivery.in_flight == 2
+    bench.delivery.leases.ack_through(2, 0)
     assert bench.settle().checkpoint == 3
 
 
@@ -418,7 +424,7 @@ def test_the_turn_goes_to_a_consumer_that_waits_or_asks_next(is_waiting, times_o
     assert bench.delivery.consumers.names == ["next", "gone"]
 
 
-def test_a_replay_does_not_raise_the_limit_of_ack_through() -> None:
+def test_ack_through_settles_a_replay_and_no_earlier_event_that_was_not_sent() -> None:
     bench = Bench("aa")
     bench.lease()
     bench.nack(2, action="park")
@@ -426,9 +432,8 @@ def test_a_replay_does_not_raise_the_limit_of_ack_through() -> None:
     bench.restart()
     bench.replay()
     assert bench.lease(count=1) == [2]
-    with pytest.raises(InvalidRequest):
-        bench.delivery.leases.ack_through(2, 0)
-    bench.ack(2)
+    bench.delivery.leases.ack_through(2, 0)
+    assert (bench.settle().checkpoint, bench.parked()) == (0, [])
     assert bench.lease() == [1]
     bench.delivery.leases.ack_through(1, 0)
     assert bench.settle().checkpoint == 2
@@ -553,5 +558,5 @@ def test_a_delivery_is_idle_only_if_discarding_it_loses_nothing() -> None:
     assert not bench.delivery.is_idle
     bench.delivery.confirm()
     assert bench.delivery.is_idle
-    resumed = Delivery(bench.replica.state, 2, maybe_poison_through=9)
+    resumed = Delivery(bench.replica.state, 2, Handover(maybe_poison_through=9))
     assert not resumed.is_idle

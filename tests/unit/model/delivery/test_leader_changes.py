@@ -11,7 +11,7 @@ import pytest
 
 from shoal.errors import LeaseExpired
 from shoal.model.delivery.lease_tokens import Lease
-from shoal.model.delivery.reasons import NODE_STOPPED
+from shoal.model.delivery.reasons import NODE_STOPPED, after_failures
 from tests.support.fixtures.delivery import Bench
 
 HEAD = 1_000
@@ -187,7 +187,7 @@ def test_a_poison_event_is_parked_and_its_neighbours_are_not() -> None:
     assert bench.replica.state.checkpoint == 3
 
 
-def test_a_timeout_and_a_late_nack_are_one_failure_while_the_event_waits_to_go_alone() -> None:
+def test_a_timeout_and_a_late_nack_are_one_failure_of_an_event_that_a_new_leader_suspects() -> None:
     bench = Bench("ab", max_retries=1, ack_timeout_ms=1_000)
     bench.lease()
     bench.restart()
@@ -195,8 +195,7 @@ def test_a_timeout_and_a_late_nack_are_one_failure_while_the_event_waits_to_go_a
     bench.later(600)
     assert bench.lease(count=1) == [2]
     bench.later(600)
-    assert bench.lease() == []
-    assert bench.delivery.sender.blocked_by_isolation
+    assert bench.delivery.in_flight == 1
     bench.nack(1, delay_ms=0)
     bench.settle()
     assert bench.parked() == []
@@ -226,24 +225,24 @@ def test_a_returned_possible_poison_event_has_its_recorded_attempt_cleared() -> 
     assert bench.replica.state.attempts == ()
 
 
-def test_a_replayed_event_that_crashes_the_node_stays_parked() -> None:
-    bench = Bench("aa")
+def test_a_replayed_event_that_crashes_the_node_is_parked_when_its_fresh_retries_are_used_up() -> None:
+    bench = Bench("aa", max_retries=2)
     bench.lease()
     bench.nack(1, 2, action="park")
     bench.settle()
     bench.replay()
+    for _ in range(3):
+        bench.restart()
+        if (sent := bench.lease()) == [2]:
+            bench.ack(2)
+            sent = bench.lease()
+        assert sent[0] == 1
+        bench.settle()
+        assert 1 in [each.position for each in bench.replica.replaying()]
     bench.restart()
-    items = bench.delivery.sender.lease("c", 9, 0)
-    assert [item.position for item in items] == [1]
-    assert bench.delivery.sender.must_record(items)
+    assert bench.lease() == []
     bench.settle()
-    assert bench.replica.parked[1] == ("a", 2, False, NODE_STOPPED)
-    bench.restart()
-    assert bench.lease() == [2]
-    bench.settle()
-    bench.delivery.leases.leave("c", bench.now_ms, lost=False)
-    bench.settle()
-    assert bench.replica.parked[2][1:3] == (1, True)
+    assert bench.replica.parked == {1: ("a", 4, False, NODE_STOPPED)}
 
 
 def test_a_replay_requested_after_the_restart_is_not_a_possible_poison_event() -> None:
@@ -324,7 +323,7 @@ def test_the_failure_of_a_replay_survives_a_reverted_settlement() -> None:
     bench.delivery.take_settlement()
     bench.delivery.revert(bench.now_ms)
     bench.settle()
-    assert bench.replica.parked == {1: ("a", 2, True, "no")}
+    assert bench.replica.parked == {1: ("a", 2, True, after_failures(1, "no"))}
 
 
 @pytest.mark.parametrize("decided", [True, False])
@@ -394,14 +393,14 @@ def test_a_late_nack_of_a_later_event_does_not_block_an_ordered_stream() -> None
 def test_a_new_generation_begins_with_the_same_consumers_and_no_leases() -> None:
     bench = Bench("aa", "one", "two")
     old = bench.delivery
-    items = old.lease("one", 1, 0)
-    old.mark_sent(items)
-    old.ack(bench.tokens(1), 0, HEAD)
+    items = old.sender.lease("one", 1, 0)
+    old.sender.mark_sent(items)
+    old.leases.ack(bench.tokens(1), 0, HEAD)
     old.take_settlement()
     bench.replica.reset("beginning")
     bench.delivery = new = old.next_generation(bench.replica.state)
-    assert (new.consumers.names, new.delivered, new.in_flight) == (["one", "two"], 1, 0)
-    new.offer(bench.rows, 2)
+    assert (new.consumers.names, new.sender.delivered, new.in_flight) == (["one", "two"], 1, 0)
+    new.intake.offer(bench.rows, 2)
     assert bench.lease("one") == [1, 2]
     old.revert(0)
     old.release(items)

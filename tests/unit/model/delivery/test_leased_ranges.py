@@ -9,6 +9,7 @@ import pytest
 
 from shoal.errors import ShoalError
 from shoal.model.delivery.delivery import Delivery
+from shoal.model.delivery.intake import Handover
 from shoal.model.delivery.lease_tokens import read_lease
 from tests.support.fixtures.delivery import Bench, Replica, row_of, state_of
 from tests.support.simulation.seeds import FIRST_SEED
@@ -56,7 +57,14 @@ class Leader:
         except ShoalError as error:
             result = repr(error)
         it = self.delivery
-        counts = (it.in_flight, it.waiting, it.capacity(), it.unreplicated, it.delivered, it.redeliveries)
+        counts = (
+            it.in_flight,
+            it.waiting,
+            it.intake.capacity(),
+            it.unreplicated,
+            it.sender.delivered,
+            it.sender.redeliveries,
+        )
         progress = (it.checkpoint, it.settled_through, it.next_deadline_ms(), it.is_idle, it.is_full)
         leased = [it.consumers.leased(name) for name in CONSUMERS]
         return call.__name__, result, counts, progress, leased, self.replica.state, self.replica.parked
@@ -116,7 +124,9 @@ class Leader:
         self.delivery.leases.return_leases(self.some_leases())
 
     def ack_through(self) -> None:
-        self.delivery.leases.ack_through(max(0, self.delivery.intake.scanned - self.random.randint(0, 4)))
+        self.delivery.leases.ack_through(
+            max(0, self.delivery.intake.scanned - self.random.randint(0, 4)), self.now_ms
+        )
 
     def find(self) -> list[Any]:
         return sorted(
@@ -142,9 +152,9 @@ class Leader:
         self.delivery.change(state_of(**self.options()).options)
 
     def replay(self) -> None:
-        self.delivery.replay(self.replica.replay())
-        loaded = self.delivery.window.positions()
-        self.delivery.stored.offer(each for each in self.replica.replaying() if each.position not in loaded)
+        self.replica.replay()
+        self.delivery.stored.take_followed(3)
+        self.delivery.stored.offer(self.replica.replaying())
 
     def replicate(self) -> None:
         if self.settlement is None:
@@ -164,8 +174,7 @@ class Leader:
         self.delivery = Delivery(
             self.replica.state,
             self.term,
-            maybe_poison_through=through,
-            extended=self.random.choice([{}, extended]),
+            Handover(through, self.random.choice([{}, extended])),
         )
         self.settlement = None
 

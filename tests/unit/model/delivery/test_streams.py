@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from shoal.model.delivery.delivery import AHEAD_ITEMS
+from shoal.model.delivery.reasons import after_failures
 from shoal.model.delivery.settlement import SETTLED_AHEAD
 from shoal.types import SubscriptionOptions
 from tests.support.fixtures.delivery import Bench
@@ -273,16 +274,18 @@ def test_a_replay_gets_fresh_retries_and_is_then_parked_again() -> None:
     assert bench.lease() == []
 
 
-def test_a_replay_that_a_new_leader_lists_as_parked_can_be_granted_fresh_retries() -> None:
+def test_a_replay_keeps_the_retries_that_it_has_left_under_a_new_leader() -> None:
     bench = parked("a", 1, max_retries=1)
     bench.replay()
-    bench.restart()
     bench.nack(*bench.lease(), delay_ms=0)
-    bench.lease()
     bench.settle()
-    bench.replay()
-    bench.nack(1, delay_ms=0)
+    bench.restart()
     assert bench.lease() == [1]
+    bench.settle()
+    assert bench.replica.replaying()
+    bench.nack(1, delay_ms=0)
+    bench.settle()
+    assert (bench.parked(), bench.replica.replaying()) == ([1], [])
 
 
 def test_an_overtaken_event_is_passed_only_once_that_is_stored() -> None:
@@ -314,7 +317,7 @@ def test_a_retried_replay_stays_a_replay() -> None:
     bench.lease()
     bench.nack(1, delay_ms=0, reason="not yet")
     bench.settle()
-    assert bench.replica.parked == {1: ("a", 2, True, "not yet")}
+    assert bench.replica.parked == {1: ("a", 2, True, after_failures(1, "not yet"))}
     bench.lease()
     bench.nack(1, delay_ms=0)
     bench.lease()
@@ -340,20 +343,22 @@ def test_a_replay_requested_while_the_event_is_being_parked_again_is_not_missed(
     settlement = bench.delivery.take_settlement()
     bench.replica.settle(settlement, 1)
     bench.replay()
-    assert bench.delivery.stored.scan_after is None
+    assert not bench.delivery.stored.has_more
     bench.delivery.confirm()
-    assert bench.delivery.stored.scan_after == 0
+    assert bench.delivery.stored.has_more
     bench.load_replays()
     assert bench.lease() == [1]
 
 
 def test_replays_of_an_ordered_stream_stop_where_one_is_parked_again() -> None:
     bench = parked("aaa", 1, ordered=True, max_retries=0)
-    bench.delivery.replay(bench.replica.replay())
-    bench.delivery.stored.offer(bench.replica.replaying()[:2])
+    bench.replica.replay()
+    bench.load(bench.replica.replaying()[:2])
     assert bench.lease(count=1) == [1]
     bench.nack(1)
-    bench.delivery.stored.offer(bench.replica.replaying()[2:])
+    bench.settle()
+    assert bench.delivery.stored.has_more
+    bench.load(bench.replica.replaying())
     assert bench.lease() == []
     bench.settle()
     assert bench.parked() == [1, 2, 3]
@@ -365,22 +370,22 @@ def test_replays_of_an_ordered_stream_stop_where_one_is_parked_again() -> None:
 def test_replays_of_other_events_continue_in_an_unordered_subscription() -> None:
     bench = parked("aaa", 1, 2, max_retries=0)
     bench.replica.replay()
-    bench.delivery.stored.offer(bench.replica.replaying()[:1])
+    bench.load(bench.replica.replaying()[:1])
     bench.lease()
     bench.nack(1)
-    bench.delivery.stored.offer(bench.replica.replaying()[1:])
+    bench.load(bench.replica.replaying()[1:])
     assert bench.lease() == [2]
 
 
 def test_a_new_event_follows_a_replay_that_is_loaded_and_joins_one_that_is_not() -> None:
     bench = parked("ab", 1, 2, ordered=True)
     bench.replica.replay()
-    bench.delivery.stored.offer(bench.replica.replaying()[:1])
+    bench.load(bench.replica.replaying()[:1])
     bench.append("ab")
     assert bench.lease() == [1, 3]
     bench.settle()
     assert [each.position for each in bench.replica.replaying()] == [1, 2, 4]
-    assert bench.delivery.stored.scan_after == 0
+    assert bench.delivery.stored.has_more
     bench.load_replays()
     assert bench.lease() == [2, 4]
 
@@ -388,13 +393,17 @@ def test_a_new_event_follows_a_replay_that_is_loaded_and_joins_one_that_is_not()
 def test_replays_continue_when_the_settlement_that_stops_them_is_reverted() -> None:
     bench = parked("aa", 1, ordered=True, max_retries=0)
     bench.replica.replay()
-    bench.delivery.stored.offer(bench.replica.replaying()[:1])
+    bench.load(bench.replica.replaying()[:1])
     bench.lease()
     bench.nack(1)
     bench.delivery.take_settlement()
     bench.delivery.revert(bench.now_ms)
-    bench.delivery.stored.offer(bench.replica.replaying()[1:])
-    assert bench.lease() == [1, 2]
+    assert bench.lease() == [1]
+    bench.ack(1)
+    bench.settle()
+    assert bench.delivery.stored.take_followed(9) == {"a": 0}
+    bench.load_replays()
+    assert bench.lease() == [2]
 
 
 def test_a_failed_write_does_not_let_an_event_pass_a_parked_one() -> None:
@@ -423,8 +432,7 @@ def test_a_slow_stream_stays_in_order_when_the_checkpoint_passes_a_part_of_it() 
 
 def test_new_events_are_parked_while_part_of_a_stream_is_replayed() -> None:
     bench = parked("aa", 1, ordered=True)
-    bench.delivery.replay([1])
-    bench.delivery.stored.offer(bench.replica.records()[:1])
+    bench.load(bench.replica.records()[:1])
     bench.append("a")
     bench.lease()
     bench.ack(1)
@@ -458,7 +466,7 @@ def test_a_replay_in_flight_does_not_hold_back_the_checkpoint() -> None:
 def test_replays_keep_their_stream_order_in_whatever_order_they_are_loaded() -> None:
     bench = parked("aa", 1, ordered=True)
     for each in reversed(bench.replica.records()):
-        bench.delivery.stored.offer([each])
+        bench.load([each])
     assert bench.lease() == [1, 2]
     bench.nack(1, delay_ms=100)
     assert bench.lease() == []

@@ -91,7 +91,7 @@ def test_a_reassigned_lease_cannot_be_acked_or_extended_by_its_old_consumer() ->
     bench.enter("other")
     bench.later(100)
     assert bench.lease("other", 1) == [1]
-    for call in (bench.delivery.ack, bench.delivery.extend):
+    for call in (bench.delivery.leases.ack, bench.delivery.leases.extend):
         with pytest.raises(LeaseExpired) as caught:
             call(late, bench.now_ms, HEAD)
         assert caught.value.facts["leases"] == [late[0].token]
@@ -236,7 +236,7 @@ def test_a_new_leader_temporarily_keeps_the_leases_that_its_predecessor_extended
     bench.later(90)
     bench.delivery.leases.extend(tokens[:1], bench.now_ms, HEAD)
     bench.later(10)
-    assert bench.lease() == [2]
+    assert bench.lease() == [2, 3]
     bench.delivery.leases.ack(tokens[:1], bench.now_ms, HEAD)
     bench.ack(2, 3)
     assert bench.settle().checkpoint == 3
@@ -355,7 +355,7 @@ def test_a_stream_that_waits_does_not_stop_the_others(ordered: bool) -> None:
     while taken:
         bench.ack(*taken)
         bench.settle()
-        if bench.delivery.stored.scan_after is not None:
+        if bench.delivery.stored.has_more:
             bench.load_replays()
         taken = bench.lease("slow", 1_000)
         slow = slow + taken

@@ -114,9 +114,9 @@ def test_parked_events_are_removed_when_their_events_are_removed(tmp_path: Path)
         first = store.state.position - 19
         generation = store.subscription("mail").generation
         parked = [Parked(first + 1, "long", "why", 1), Parked(first + 15, "long", "why", 1)]
-        before = store.parked_counts["mail"]
+        before = store.parked_counts["mail"].parked
         node.apply(Settle("main", "mail", generation, 2, [], parked))
-        assert store.parked_counts["mail"] == before + 2
+        assert store.parked_counts["mail"].parked == before + 2
         node.apply(cut(node, 12))
-        assert store.parked_counts["mail"] == before + 1
+        assert store.parked_counts["mail"].parked == before + 1
         assert problems(node) == []

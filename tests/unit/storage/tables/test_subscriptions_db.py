@@ -27,6 +27,7 @@ from shoal.storage.tables.subscriptions_db import SUBSCRIPTION_COLUMNS, Subscrip
 from shoal.storage.tables.verify_store import Verification
 from shoal.storage.verify import verify_file
 from shoal.types import SubscriptionOptions
+from tests.support.fixtures.nodes import row_counts
 from tests.support.fixtures.subscription_changes import (
     appended,
     changed,
@@ -61,9 +62,10 @@ def positions(store, name="a"):
 
 def counted(store):
     """Returns the cached counts of parked events, after checking them against the table."""
-    table = dict(store.connection.execute("SELECT subscription, count(*) FROM parked GROUP BY subscription"))
-    assert store.parked_counts == table
-    return store.parked_counts
+    assert store.parked_counts == row_counts(
+        store.connection.execute("SELECT subscription, replaying FROM parked")
+    )
+    return {name: sum(counts) for name, counts in store.parked_counts.items()}
 
 
 def test_a_subscription_is_stored_completely_in_readable_columns(store, tmp_path):
@@ -127,8 +129,8 @@ def test_parked_events_are_written_at_once_replaced_and_removed(store):
     (direct,) = store.db.connection.execute("SELECT count(*) FROM parked")
     assert direct == (3,)
     store.apply([changed("a", park=[parked(5, reason="again", attempts=9)], unpark=[12, 13])], STATE)
-    assert [(row[2], why, attempts, replaying) for row, why, attempts, replaying in rows(store)] == [
-        (3, "why", 2, False), (5, "again", 9, False),
+    assert [(row[2], why, attempts) for row, why, attempts in rows(store)] == [
+        (3, "why", 2), (5, "again", 9),
     ]  # fmt: skip
     assert counted(store) == {"a": 2}
     store.apply([changed("b", park=[parked(5)]), changed("a", unpark=[3, 5])], STATE)
@@ -147,7 +149,7 @@ def test_a_change_forgets_unparks_parks_and_replays_in_this_order(store):
         ],
         STATE,
     )
-    assert queries.parked_positions(store.connection, "a", 0, 9) == [7]
+    assert [each.position for each in queries.parked_after(store.connection, "a", 0, 9, None)] == [7]
     assert queries.replaying(store.connection, "a", 0, 9) == [
         parked(4, replaying=True),
         parked(9, replaying=True),
@@ -238,33 +240,36 @@ def test_parked_rows_come_in_order_by_count_and_by_bytes(full):
         rows, more = queries.parked_rows(full, "a", after, count, max_bytes)
         return [row[2] for row, *_ in rows], more
 
-    assert found(0, 3) == ([2, 4, 6], True)
-    assert found(6, 3) == ([8, 10, 12], True)
-    assert found(18, 3) == ([20], False)
-    assert found(20, 3) == ([], False)
-    assert found(0, 9, 15) == ([2, 4], True)  # At 9 bytes each, the second event passes the 15-byte limit.
+    assert found(0, 3) == ([2, 6, 10], True)
+    assert found(6, 3) == ([10, 14, 18], True)
+    assert found(14, 3) == ([18], False)
+    assert found(18, 3) == ([], False)
+    assert found(0, 9, 15) == ([2, 6], True)  # At 9 bytes each, the second event passes the 15-byte limit.
     assert found(0, 9, 0) == ([2], True)
     (second,), _ = queries.parked_rows(full, "a", 2, 1, 99)
     event, *rest = second
     assert (event, rest) == (
-        ("s", 3, 4, "s-4", "e", 1_000, b"data", None, None, None, None, 1_000, None),
-        ["why", 2, True],
+        ("s", 5, 6, "s-6", "e", 1_000, b"data", None, None, None, None, 1_000, None),
+        ["why", 2],
     )
 
 
 def test_a_parked_row_is_omitted_if_its_event_cannot_be_read(full, store):
     store.apply([StreamDeleted("t", Head(9, 10))], STATE)
     full.execute("INSERT INTO parked VALUES ('a', 13, 't', '', 1, 0, x'')")
-    assert positions(store) == [2, 4, 6, 8, 10]
+    assert positions(store) == [2, 6, 10]
 
 
-def test_queries_return_parked_positions_replaying_events_and_counts(full):
-    assert queries.parked_positions(full, "a", 2, 3) == [6, 10, 14]
+def test_queries_tell_parked_events_from_replays(full):
+    assert [each.position for each in queries.parked_after(full, "a", 2, 3, None)] == [6, 10, 14]
+    assert [each.position for each in queries.parked_after(full, "a", 2, 3, "s")] == [6, 10]
+    pages = queries.replaying_of_streams(full, "a", {"t": 0, "s": 4, "none": 0}, 2)
+    assert [[each.position for each in page] for page in pages] == [[12, 16], [8], []]
+    assert queries.places_at(full, [4, 12, 99]) == [(4, "s", 3), (12, "t", 1)]
     assert queries.replaying(full, "a", 4, 2) == [
         Parked(8, "s", "why", 2, True),
         Parked(12, "t", "why", 2, True),
     ]
-    assert (queries.parked_count(full, "a"), queries.parked_count(full, "none")) == (10, 0)
 
 
 def test_the_first_parked_event_of_each_stream_is_found_apart_from_the_ignored_ones(full):
@@ -439,10 +444,12 @@ def test_every_subscription_query_is_an_index_range(full):
 
     explained = Explained()
     queries.parked_rows(explained, "a", 3, 9, 99)
-    queries.parked_positions(explained, "a", 3, 9)
+    queries.parked_after(explained, "a", 3, 9, None)
+    queries.parked_after(explained, "a", 3, 9, "s")
     queries.replaying(explained, "a", 3, 9)
     assert any("parked_replaying" in step for step in plans)
-    queries.parked_count(explained, "a")
+    queries.replaying_of_streams(explained, "a", {"s": 3}, 9)
+    queries.places_at(explained, [2, 4])
     queries.first_parked_of_streams(explained, "a", ["s", "t"], [2])
     queries.events_at(explained, [4, 2], 99)
     for step in plans:

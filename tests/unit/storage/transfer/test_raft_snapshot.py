@@ -79,7 +79,7 @@ def test_the_copy_equals_the_source_and_stays_equal_after_more_entries(source, m
     again = make_target()
     assert again.rows() == source.rows()
     assert again.engine.stores["main"].subscriptions() == source.engine.stores["main"].subscriptions()
-    assert again.engine.stores["main"].parked_counts == {"mail": 1}
+    assert again.engine.stores["main"].parked_counts == {"mail": (1, 0)}
     assert (again.journal.first_index, again.journal.last_index) == (
         source.journal.last_index + 1,
         source.journal.last_index,
