@@ -72,3 +72,20 @@ def test_an_emptied_page_of_parked_events_leads_back(page, visit, node, store, s
     expect(page.get_by_text("This page has no parked events any more")).to_be_visible()
     follow(page, "First page")
     expect(rows).to_have_count(25)
+
+
+def test_an_event_that_keeps_failing_is_shown_and_skipped(page, visit, node, store, store_name) -> None:
+    path = f"/v1/stores/{store_name}/subscriptions/billing"
+    store.streams.append("order-7", ANY_VERSION, [NewEvent("placed", {})] * 2)
+    node.call("PUT", path, {"type": "all", "backoff_ms": []})
+    for _ in range(3):
+        (event,) = node.call("POST", f"{path}/pull", {"count": 1})["events"]
+        node.call("POST", f"{path}/nack", {"leases": [event["lease"]], "reason": "<b>no address</b>"})
+    visit("subscription?name=billing")
+    failing = card(page, "Events that keep failing")
+    expect(failing.locator("td")).to_contain_text(["position 1", "order-7", "<b>no address</b>", "3"])
+    expect(card(page, "Progress")).to_contain_text("2 events")
+    check_view(page, "subscription-failing")
+    confirm(failing, "Skip", "its stream continues")
+    expect(failing).to_have_count(0)
+    assert node.call("GET", f"{path}/stats")["lag"] == 1

@@ -7,7 +7,8 @@ import asyncio
 import pytest
 from msgspec.structs import asdict
 
-from shoal.errors import AlreadyExists, InvalidRequest
+from shoal.errors import AlreadyExists, InvalidRequest, NotFound
+from shoal.types import FailingEvent
 from tests.support.fixtures.consumers import append, checkpoint, leases, nothing, positions, pull
 from tests.support.waiting import eventually
 
@@ -193,3 +194,23 @@ async def test_a_longer_pause_is_kept_through_other_changes(store):
     assert (changed.selector, changed.options.stall_after_ms) == ("b", 700_000)
     with pytest.raises(AlreadyExists, match="different stall_after_ms"):
         await store.subscriptions.create("event_type", "b", "sub", stall_after_ms=600_000)
+
+
+@pytest.mark.parametrize("options", [{}, {"max_retries": 9}])
+async def test_events_that_keep_failing_are_listed_and_can_be_skipped(store, options):
+    await store.subscriptions.create("all", None, "sub", **options)
+    for stream_id, failures in (("a", 3), ("b", 1), ("c", 2)):
+        await append(store, 1, stream_id=stream_id)
+        for left in reversed(range(failures)):
+            delay_ms = 0 if left else 3_600_000
+            await store.subscriptions.nack(
+                "sub", leases(await pull(store, 1)), "retry", delay_ms, f"no {left}"
+            )
+    listed = [FailingEvent(1, "a", 0, 3, "no 0"), FailingEvent(3, "c", 0, 2, "no 0")]
+    assert await store.subscriptions.failing("sub") == listed
+    assert await store.subscriptions.failing("sub", count=1) == listed[:1]
+    assert await store.subscriptions.failing("sub", after=1) == listed[1:]
+    assert await store.subscriptions.skip_parked("sub", position=1) == 1
+    assert await store.subscriptions.failing("sub") == listed[1:]
+    with pytest.raises(NotFound):
+        await store.subscriptions.failing("other")

@@ -18,10 +18,10 @@ from tests.support.released.data import PREVIOUS
 
 
 @cache
-def previous_release() -> Path:
+def previous_release(commit: str = PREVIOUS) -> Path:
     """The folder with the packages of the previous release. Skips the test in a copy without git's history. Blocks."""
     try:
-        built = build(PREVIOUS)
+        built = build(commit)
     except NoHistory as reason:
         pytest.skip(str(reason))
     assert imported_from(built) == {built}
@@ -29,9 +29,11 @@ def previous_release() -> Path:
 
 
 @asynccontextmanager
-async def released_node(data_dir: Path, port: int | None = None, **settings: str) -> AsyncIterator[HttpNode]:
+async def released_node(
+    data_dir: Path, port: int | None = None, commit: str = PREVIOUS, **settings: str
+) -> AsyncIterator[HttpNode]:
     """Runs a node of the previous release, and stops it cleanly. `settings` are environment variables."""
-    release = await asyncio.to_thread(previous_release)
+    release = await asyncio.to_thread(previous_release, commit)
     process = Shoald(data_dir, port, {**environ_of(release), "SHOAL_STORAGE_RESERVE_BYTES": "0", **settings})
     try:
         await process.start()

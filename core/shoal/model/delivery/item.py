@@ -84,14 +84,14 @@ NO_GRANT: Final = Grant("")
 class Batch:
     """Events that were leased together, in ascending order of position.
 
-    `number` increases with each batch. `highest_before` is the highest position of the earlier ones. `outcomes` counts
-    the redeliveries in it that have succeeded or failed.
+    `number` increases with each batch. `highest_before` is the highest position of the earlier ones. `failures` counts
+    the events in it that have failed once more.
     """
 
     number: int
     leased_ms: int
     highest_before: int
-    outcomes: int = 0
+    failures: int = 0
 
 
 class Item:

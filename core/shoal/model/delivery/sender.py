@@ -66,7 +66,8 @@ class Sender:
         batch = self._order.next_batch(now_ms)
         taken: list[Item] = []
         retries = last = 0
-        most_retries = turns.retries_in_batch(count) if turns else 0
+        is_busy = bool(events.ready_queues.busy_streams)
+        most_retries = turns.room_for_retries(consumer, count, has_idle_worker=is_busy) if turns else 0
         while len(taken) < count:
             item = events.ready_queues.first(consumer)
             if retries < most_retries and (turns.retries_go_first or (has_all and item is None)):

@@ -132,6 +132,8 @@ class Transitions:
         item.state = LEASED
         item.reached = item.nacked = item.held = False
         self.ready_queues.lease(item)
+        if item.is_retry:
+            self.turns.in_flight[item.position] = grant.consumer
         self.consumers.add_leases(grant.consumer, (item.position,))
         self.in_flight += 1
         # A grant is the events of one pull or push connection. The consumer is taken to work on `current`, whose ack
@@ -175,6 +177,8 @@ class Transitions:
         """Remove the event from the leases of its consumer."""
         self.consumers.remove_leases(item.consumer, (item.position,))
         self.in_flight -= 1
+        if item.is_retry:
+            self.turns.in_flight.pop(item.position, None)
         if item.grant.current is item:
             self._start_next(item.grant)
 

@@ -2,6 +2,9 @@
 
 Other events may pass the due retries `PASSES` times. Then the retries go first, beginning with the one that has been
 due for longest, until one of them fails. Retries also go when no other event is ready.
+
+Whatever a consumer gets after a retry has to wait for it, and comes back untried if the retry ends the consumer. So
+until a retry succeeds, only one consumer has retries, and only a few if they are slow.
 """
 
 from __future__ import annotations
@@ -14,8 +17,8 @@ from shoal.model.delivery.item import Item
 
 PASSES: Final = 1_000
 """A consumer that dies at each retry handles this many other events with each start."""
-RETRY_BATCH_MS: Final = 1_000
-"""A batch has only as many retries as are expected to take this long, since new events must wait for all of them."""
+RETRIES_MS: Final = 1_000
+"""A consumer gets only as many retries as have lately failed within this time."""
 
 
 class Turns:
@@ -24,8 +27,11 @@ class Turns:
     def __init__(self) -> None:
         self._due = OrderedDict[int, None]()
         self._passes_left = PASSES
-        self._retry_ms = 0.0
-        """How long a consumer has lately needed for one retry."""
+        self._most: int | None = None
+        """How many retries a consumer may have, or None while failures take no time."""
+        self._has_succeeded = False
+        self.in_flight: dict[int, str] = {}
+        """The consumer of each leased retry, by position."""
         self._inherited_failures: int | None = 0
         """The sum of the failures under former leaders, until the first retry."""
 
@@ -66,9 +72,12 @@ class Turns:
         """Whether other events have had their turn."""
         return self._passes_left <= 0
 
-    def retries_in_batch(self, count: int) -> int:
-        """Return how many of a batch's `count` events may be retries."""
-        return max(1, int(RETRY_BATCH_MS / self._retry_ms)) if self._retry_ms else count
+    def room_for_retries(self, consumer: str, count: int, *, has_idle_worker: bool) -> int:
+        """Return how many of the consumer's next `count` events may be retries."""
+        held = [] if has_idle_worker or self._has_succeeded else [*self.in_flight.values()]
+        if any(each != consumer for each in held):
+            return 0
+        return count if self._most is None else self._most - len(held)
 
     def note_leases(self, others: int, *, has_retries: bool) -> None:
         """Count a batch. While its retries are being tried, further consumers and workers get other events."""
@@ -79,9 +88,12 @@ class Turns:
 
     def note_outcome(self, item: Item, now_ms: int, *, succeeded: bool) -> None:
         """Note how the delivery of an event has ended that had failed before. Call this before a failure is counted."""
-        batch = item.batch
-        if batch is not None:
-            batch.outcomes += 1
-            self._retry_ms = (now_ms - batch.leased_ms) / batch.outcomes
+        if succeeded:
+            self._most = self._most and self._most + 1
+        elif (batch := item.batch) is not None:
+            batch.failures += 1
+            took_ms = now_ms - batch.leased_ms
+            self._most = max(1, RETRIES_MS * batch.failures // took_ms) if took_ms > 0 else None
         if item.is_retry:
+            self._has_succeeded = succeeded
             self._passes_left = 0 if succeeded and self._due else PASSES

@@ -13,6 +13,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 import shoal as package
+from shoal.model.delivery import settlement
 from shoal_host.arguments.options import Environment
 from shoal_host.commands.consumers import subscribe as module
 from shoal_host.group import main
@@ -259,13 +260,13 @@ def test_subscriptions_are_listed_changed_reset_and_deleted(shoal: Shell) -> Non
     assert shoal.json("subscription", "set", "alarms", "ordered=true")["ordered"] is True
     assert (
         shoal("subscription", "reset", "alarms", "beginning").stdout
-        == "alarms continues after position 0; its checkpoint was 5\n"
+        == "alarms continues after position 0; to undo that, reset it to 5\n"
     )
     assert (
         shoal("subscription", "delete", "alarms").stdout
-        == "deleted the subscription alarms, whose checkpoint was 0\n"
+        == "deleted the subscription alarms, which had processed all events up to position 0\n"
     )
-    for call in (["show"], ["delete"], ["parked"], ["replay"], ["skip"]):
+    for call in (["show"], ["delete"], ["parked"], ["failing"], ["replay"], ["skip"]):
         assert "alarms" in shoal("subscription", *call, "alarms", code=4).stderr
     assert "OPTION=VALUE" in shoal("subscription", "set", "alarms", "ordered", code=2).stderr
 
@@ -337,8 +338,7 @@ def test_parked_events_are_listed_and_replayed(tmp_path: Path) -> None:
     assert (page["events"][0]["reason"], page["next"]) == ("too\nloud", 1)
     replayed = shell("subscription", "replay", "sub", "--count", "1")
     assert replayed.stdout == "1 parked event of sub is delivered again\n"
-    listed = shell("subscription", "parked", "sub")
-    assert "too\\nloud (delivered again)" in listed.stdout
+    assert "b@0" not in shell("subscription", "parked", "sub").stdout
     (event,) = shell.events("subscribe", "sub", "--count", "1")
     assert (event["version"], event["attempt"]) == (0, 2)
     assert shell.json("subscription", "replay", "sub", "--position", "1") == {"replayed": 0}
@@ -360,3 +360,37 @@ def test_a_reset_behind_removed_events_warns_on_stderr(shoal: Shell) -> None:
     shoal("subscribe", "sub", "a", "--count", "1")
     shoal("scavenge", "a", "--before-version", "2", "--no-snapshot", "--yes")
     assert shoal("subscription", "reset", "sub", "beginning").stderr.startswith("warning: subscription 'sub'")
+
+
+async def _hold_up(directory: Path) -> None:
+    async with package.open("main", directory) as store:
+        for stream_id, events in (("a", 9), ("b", 1), ("c", 9)):
+            await store.streams.append(stream_id, package.ANY_VERSION, [package.NewEvent("e", {})] * events)
+        await store.subscriptions.create("all", None, "sub", max_in_flight=1, backoff_ms=[0, 3_600_000])
+        while batch := await store.subscriptions.pull("sub"):
+            if batch[0].stream_id == "c":
+                await store.subscriptions.ack_leases("sub", [batch[0].lease])
+            else:
+                await store.subscriptions.nack("sub", [batch[0].lease], reason="too\nloud")
+
+
+@pytest.mark.slow
+def test_failing_events_are_listed_and_a_reset_past_them_can_be_undone(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(settlement, "SETTLED_AHEAD", 2)
+    shell = Shell(tmp_path)
+    asyncio.run(_hold_up(tmp_path))
+    assert shell("subscription", "failing", "sub").stdout.splitlines() == [
+        "position\tevent\tattempts\tlast error",
+        "1\ta@0\t2\ttoo\\nloud",
+        "10\tb@0\t2\ttoo\\nloud",
+    ]
+    assert shell("subscription", "failing", "sub", "--count", "1").stderr == "there are more: --after 1\n"
+    assert shell.json("subscription", "failing", "sub", "--after", "1") == {
+        "events": [{"position": 10, "stream_id": "b", "version": 0, "attempts": 2, "reason": "too\nloud"}],
+        "next": None,
+    }
+    assert shell.json("subscription", "show", "sub")["checkpoint"] > 10
+    former = shell.json("subscription", "reset", "sub", "end")["former_checkpoint"]
+    assert shell.json("subscription", "show", "sub")["stats"]["lag"] == 0
+    shell("subscription", "reset", "sub", str(former))
+    assert [each["position"] for each in shell.events("subscribe", "sub", "--count", "10")] == [*range(1, 11)]
