@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, cast
 
 from nats import errors
 from nats.aio.client import Client, ErrorCallback, Srv
@@ -30,6 +30,26 @@ class Refused(errors.Error):
         self.reason = reason
 
 
+class Broken(errors.Error, ConnectionError):
+    """The transport has failed with `reason`. What was being sent may have arrived, or be sent after a reconnection.
+
+    Callers catch it as an error of nats-py, and nats-py itself reconnects only after an OSError.
+    """
+
+    def __init__(self, reason: Exception) -> None:
+        super().__init__(f"the connection broke: {reason!r}")
+        self.reason = reason
+
+
+@contextlib.contextmanager
+def _translating() -> Iterator[None]:
+    """Raise the transport's errors as `Broken`. uvloop raises RuntimeError if a closed transport is used."""
+    try:
+        yield
+    except (OSError, RuntimeError) as error:
+        raise Broken(error) from error
+
+
 @contextlib.contextmanager
 def keeping_cancellation() -> Iterator[None]:
     """Raise a cancellation that the body has swallowed.
@@ -46,20 +66,48 @@ def keeping_cancellation() -> Iterator[None]:
 
 
 class _Socket(TcpTransport):
-    """A TCP transport that closes without waiting.
+    """A TCP transport that fails only with `Broken`, and closes without waiting.
 
-    nats-py's own transport would wait forever after a failed TLS handshake, or if the server is frozen.
+    All I/O of nats-py passes through it, and nats-py hands a transport's errors on to whoever called it. Its own
+    transport would also wait forever after a failed TLS handshake, or if the server is frozen.
     """
 
+    async def connect(self, *args: Any, **kwargs: Any) -> None:
+        with _translating():
+            await super().connect(*args, **kwargs)
+
     async def connect_tls(self, *args: Any, **kwargs: Any) -> None:
-        await super().connect_tls(*args, **kwargs)
-        transport = self._io_writer and self._io_writer.transport
-        protocol = transport and transport.get_protocol()
-        if not transport or not protocol:
-            reason = self._io_reader and self._io_reader.exception()
-            raise reason or ConnectionResetError("closed during the TLS handshake")
-        # Without this call, asyncio logs a warning whenever the server closes the connection.
-        protocol.connection_made(transport)
+        with _translating():
+            await super().connect_tls(*args, **kwargs)
+            transport = self._io_writer and self._io_writer.transport
+            protocol = transport and transport.get_protocol()
+            if not transport or not protocol:
+                reason = self._io_reader and self._io_reader.exception()
+                raise reason or ConnectionResetError("closed during the TLS handshake")
+            # Without this call, asyncio logs a warning whenever the server closes the connection.
+            protocol.connection_made(transport)
+
+    def write(self, payload: bytes) -> None:
+        with _translating():
+            # What a closed transport does with data differs between loops and versions of Python.
+            if self._io_writer is None or self._io_writer.is_closing():
+                raise ConnectionResetError("the connection is closed")
+            self._io_writer.write(payload)
+
+    def writelines(self, payload: list[bytes]) -> None:
+        self.write(b"".join(payload))
+
+    async def drain(self) -> None:
+        with _translating():
+            await super().drain()  # type: ignore[no-untyped-call]
+
+    async def read(self, buffer_size: int) -> bytes:
+        with _translating():
+            return cast("bytes", await super().read(buffer_size))
+
+    async def readline(self) -> bytes:
+        with _translating():
+            return cast("bytes", await super().readline())  # type: ignore[no-untyped-call]
 
     def close(self) -> None:
         if self._bare_io_writer is not None:
@@ -102,7 +150,7 @@ class CheckingClient(Client):
         """Send what is pending and close, but do not wait long for a server that has stopped reading."""
         deadline = asyncio.get_running_loop().call_later(1, self._socket.close)
         try:
-            with contextlib.suppress(OSError):  # The connection is gone either way.
+            with contextlib.suppress(Broken):  # The connection is gone either way.
                 await super().close()
         finally:
             deadline.cancel()
@@ -110,6 +158,9 @@ class CheckingClient(Client):
 
     async def request(self, *args: Any, **kwargs: Any) -> Msg:
         """Send a request, and return the response."""
+        if self.is_reconnecting:
+            # nats-py would refuse it too, but would keep a future for the response for good.
+            raise errors.ConnectionReconnectingError
         with keeping_cancellation():
             return await super().request(*args, **kwargs)
 
@@ -129,7 +180,7 @@ class CheckingClient(Client):
         before = self.max_payload
         try:
             await super()._process_connect_init()
-        except (OSError, errors.Error) as error:
+        except (TimeoutError, errors.Error) as error:
             if self._is_greeted:
                 raise
             raise errors.Error("no greeting; if it has `handshake_first: true`, make that `auto`") from error

@@ -26,7 +26,7 @@ from shoal.base.backoff import backoff
 from shoal.base.text import escape_lines
 from shoal.config import DEFAULT_JETSTREAM_CLUSTER, Config
 from shoal.errors import ConfigError, Unavailable
-from shoal.jetstream.client import CheckingClient, Refused, keeping_cancellation
+from shoal.jetstream.client import Broken, CheckingClient, Refused, keeping_cancellation
 from shoal.jetstream.credentials import UserKey
 from shoal.jetstream.names import Names
 from shoal.system.node_files import STREAM_FILE
@@ -219,6 +219,8 @@ class Connection:
     async def _on_error(self, error: Exception) -> None:
         if self.client.is_closed:
             return
+        if isinstance(error, Broken):
+            error = error.reason
         server = self.client.server
         text = escape_lines(str(error).removeprefix("nats: ")) or "no response"
         if "permissions violation" in text:

@@ -39,6 +39,7 @@ from shoal.base.text import escape_lines
 from shoal.consensus.pending import Proposals, ReadRequests
 from shoal.consensus.ports import Log, NoPeers, Peers
 from shoal.errors import ConfigError, DiskFull, NoLeader, NoQuorum, Timeout, Unavailable
+from shoal.jetstream.client import Broken
 from shoal.jetstream.connection import Connection, remembered
 from shoal.jetstream.identity import CHECK_S, StreamWatch
 from shoal.jetstream.log import (
@@ -667,7 +668,8 @@ class JetStreamDriver:
             await self._check_after_reconnect()
             await self._client.publish(subject, encode(record), reply, headers(names.stream, action.expected))
         except (errors.Error, Unavailable, ConfigError) as error:
-            self._step(self._log.refused, record.id, "undelivered", f"an entry could not be sent: {error}")
+            why = "unknown" if isinstance(error, Broken) else "undelivered"
+            self._step(self._log.refused, record.id, why, f"an entry could not be sent: {error}")
 
     async def _check_after_reconnect(self) -> None:
         """Check that the NATS stream was not replaced while the node was disconnected. Raises LogLost, Unavailable.

@@ -19,6 +19,7 @@ from shoal.base.futures import resolve
 from shoal.config import Config, load
 from shoal.errors import DiskFull, NoLeader, StorageError
 from shoal.jetstream import identity
+from shoal.jetstream.client import Broken
 from shoal.jetstream.connection import Connection, connect
 from shoal.jetstream.driver import JetStreamDriver
 from shoal.jetstream.records import Record, RecordKind, encode, headers
@@ -168,6 +169,26 @@ async def test_large_entries_reach_live_followers_and_late_ones(lab: Lab) -> Non
     await lab.agree(outcomes[-1].index)
     assert late.payloads == payloads
     assert [late.entries[outcome.index - 1].data for outcome in outcomes] == payloads
+
+
+async def test_an_entry_whose_connection_broke_while_it_was_sent_is_not_reported_as_lost(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its commands would be proposed again, and so be applied twice."""
+    leader = await lab.replica("a")
+    client = leader.connection.client
+    send = client.publish
+
+    async def send_and_break(subject: str, *rest: object) -> None:
+        await send(subject, *rest)
+        if subject.endswith(".entry"):
+            leader.driver._log.step_down()
+            raise Broken(ConnectionResetError())
+
+    monkeypatch.setattr(client, "publish", send_and_break)
+    outcome = await leader.propose(b"once")
+    await eventually(lambda: leader.payloads == [b"once"])
+    assert isinstance(outcome, Proposed)
 
 
 async def test_a_follower_with_a_full_disk_fetches_the_entries_later(lab: Lab) -> None:
