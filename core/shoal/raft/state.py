@@ -19,6 +19,8 @@ TIMEOUT_MS_MAX = 5_000
 TIMEOUT_MS_FIRST = 1_000
 """The initial election timeout, used until the network and disk latencies have been measured."""
 NEVER_MS = 2**62
+WAITING_MAX = 1_000
+"""How many messages wait for the disk. If it hangs, each heartbeat adds a response, and Raft tolerates their loss."""
 
 
 class RandomSource(Protocol):
@@ -142,6 +144,7 @@ class State:
     def send(self, node_id: str, message: Message) -> None:
         """Queue a message, to be sent once the current term and vote are durable."""
         (self.after if self.unsaved else self.messages).append((node_id, message))
+        del self.after[:-WAITING_MAX]
 
     # -- changing --------------------------------------------------------------------------------
 

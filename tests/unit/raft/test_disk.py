@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shoal.raft.messages import Append, Appended, TimeoutNow
-from shoal.raft.state import TIMEOUT_MS_MAX, TIMEOUT_MS_MIN
+from shoal.raft.state import TIMEOUT_MS_MAX, TIMEOUT_MS_MIN, WAITING_MAX
 from tests.support.raft.cluster import Cluster, configuration, led_by_a
 
 
@@ -220,6 +220,19 @@ def test_a_member_whose_disk_hangs_does_not_campaign() -> None:
     cluster.persist("B")
     cluster.due("B")
     assert cluster["B"].role == "pre-candidate"
+
+
+def test_responses_do_not_pile_up_while_the_write_of_a_term_hangs() -> None:
+    cluster = Cluster()
+    cluster.slow.add("B")
+    rounds = 2 * WAITING_MAX
+    for read_round in range(1, rounds + 1):
+        cluster.inject("B", "A", Append(3, 1, 1, [], 1, read_round, 1_000))
+    assert cluster.waiting(Appended, "B") == []
+    cluster.persist("B")
+    responses = cluster.waiting(Appended, "B")
+    assert len(responses) <= WAITING_MAX + 1
+    assert responses[-1].read_round == rounds
 
 
 @pytest.mark.parametrize(
