@@ -138,6 +138,11 @@ class CatchUp:
         self._repairs = 0
         self._repair_at_s = 0.0
 
+    @property
+    def is_sending(self) -> bool:
+        """Whether this node is sending a copy to any member."""
+        return bool(self._sending)
+
     # -- receiving -------------------------------------------------------------------------------
 
     def fetch(self, source: str) -> None:

@@ -39,6 +39,7 @@ from shoal.cluster.codec import decode_message, encode_message
 from shoal.cluster.enrolment.signer import Enroller, can_enrol
 from shoal.cluster.forked_members import ForkedMembers
 from shoal.cluster.identity_conflicts import DuplicateIdentities
+from shoal.cluster.leader_check import LeaderCheck
 from shoal.cluster.members import Membership
 from shoal.cluster.monitor import ClusterMonitor
 from shoal.cluster.stale_members import StaleMemberDetector
@@ -415,6 +416,7 @@ class ClusterNode(Others):
     # -- time ------------------------------------------------------------------------------------
 
     async def _tick(self) -> None:
+        leader_check = LeaderCheck(self.node, self.transport, self.monitor)
         while True:
             await asyncio.sleep(TICK_S)
             self._measure()
@@ -422,6 +424,7 @@ class ClusterNode(Others):
             self._copies.tick(is_arriving=self.transport.is_arriving(self._copies.source))
             self.monitor.tick()
             self.stale_members.tick()
+            leader_check.tick(is_copying=self._copies.is_sending)
             self._forks.committed()  # A witness has no databases, whose commits would do this.
             self._apply_tail_if_outside()
             if self.members.configuration.members:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -9,6 +11,8 @@ from shoal.base.findings import STALLED_MS
 
 ATTEMPTS: Final = 3
 """A copy that begins this often without getting further has stalled, however busy it is."""
+LATE_TICKS: Final = 5
+"""A member is late if it lacks an entry that was committed this many seconds ago."""
 
 
 @dataclass(slots=True)
@@ -63,7 +67,37 @@ class MemberProgress:
             self._least_lag = commit - matched
             self._share = max(0, matched - self._first_index) / max(1, commit - self._first_index)
 
+    def is_stalled(self, now_ms: int) -> bool:
+        """Return whether the member has got no further for a long time, or in several attempts."""
+        return now_ms - self.moved_ms > STALLED_MS or self._attempts >= ATTEMPTS
+
     def view(self, now_ms: int) -> dict[str, Any]:
         """Return a member's `progress` in `GET /v1/cluster`."""
-        stalled = now_ms - self.moved_ms > STALLED_MS or self._attempts >= ATTEMPTS
-        return {"step": self.step, "percent": int(100 * self._share), "stalled": stalled}
+        return {"step": self.step, "percent": int(100 * self._share), "stalled": self.is_stalled(now_ms)}
+
+
+class LateMembers:
+    """Finds the members that respond but do not keep up. With few appends, their lag in entries stays small."""
+
+    def __init__(self) -> None:
+        self._commits: deque[int] = deque(maxlen=LATE_TICKS + 1)
+        self._late: dict[str, MemberProgress] = {}
+        self.stalled: dict[str, MemberProgress] = {}
+        """The late members that have not gained on the log for `STALLED_MS`."""
+
+    def tick(self, matched: Mapping[str, int], commit: int, now_ms: int) -> None:
+        """Note how much of the log each member that responds has. Call this once a second."""
+        self._commits.append(commit)
+        self._late = {
+            node_id: self._late.get(node_id) or MemberProgress(now_ms)
+            for node_id, index in matched.items()
+            if index < self._commits[0]
+        }
+        for node_id, progress in self._late.items():
+            progress.replicated(matched[node_id], commit, now_ms)
+        self.stalled = {node_id: each for node_id, each in self._late.items() if each.is_stalled(now_ms)}
+
+
+def margin_without(margin: int, stalled: int) -> int:
+    """Lower a margin by the stalled members, none of which could replace one that fails. They never end a quorum."""
+    return min(margin, max(margin - stalled, 0))

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 from shoal import telemetry
@@ -54,6 +55,7 @@ RETRY_FULL_S = 1.0
 SAMPLES: Final = 64
 FACTOR: Final = 10
 FIRST_MS: Final = 1_000
+RECENT_SYNCS: Final = 9
 
 _log: Final = logging.getLogger("shoal.cluster")
 
@@ -541,6 +543,12 @@ class ResponseTime:
     def synced(self, ms: float) -> None:
         """Record how long a journal write took."""
         self._syncs.append(ms)
+
+    @property
+    def usual_sync_ms(self) -> float:
+        """Return the time that most of the last `RECENT_SYNCS` syncs have taken at least, or 0 at first."""
+        slowest_first = sorted(islice(reversed(self._syncs), RECENT_SYNCS), reverse=True)
+        return max(slowest_first[RECENT_SYNCS // 2 :], default=0.0)
 
     @property
     def election_timeout_ms(self) -> int:

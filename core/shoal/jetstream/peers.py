@@ -23,6 +23,7 @@ from shoal.jetstream.connection import Connection
 from shoal.jetstream.tunnel import Segment, Signal, Tunnel
 from shoal.model.time.shared_time import TimeMessage
 from shoal.node.shared_clock import SharedClock
+from shoal.peers.fitness import Fitness
 
 ALIVE_MS: Final = 2_500
 LISTED_MS: Final = 20_000
@@ -42,7 +43,7 @@ class Status(msgspec.Struct, frozen=True):
     """The status that a node broadcasts to the other nodes.
 
     The node's token file includes all changes up to the log index `tokens_index`. `lost` says why the stream lacks or
-    contradicts the node's entries, if it does.
+    contradicts the node's entries, if it does. `fitness` is None unless the node offers to replace a slow leader.
     """
 
     node_id: str
@@ -54,6 +55,7 @@ class Status(msgspec.Struct, frozen=True):
     tokens_index: int
     archives: tuple[str, ...]
     lost: str = ""
+    fitness: Fitness | None = None
 
 
 class _Presence(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -114,6 +116,8 @@ class Peers:
         self._outbox_bytes = 0
         self._queued = asyncio.Event()
         self._warned = False
+        self.trip_ms = 0
+        """How long NATS took to return this node's latest broadcast."""
         self.changed: Callable[[], None] = lambda: None
         """Called when another node has reported its status or has left."""
 
@@ -231,6 +235,8 @@ class Peers:
             self.changed()
         elif sender != self._address:
             self._on_presence(sender, message)
+        else:
+            self.trip_ms = self._clock.monotonic_ms() - message.asked_ms
 
     def _send(self, address: str, message: _Message) -> bool:
         if self._outbox_bytes > OUTBOX_BYTES or not self._connection.client.is_connected:

@@ -56,6 +56,11 @@ def is_down(member: ClusterMember) -> bool:
     return not (member.alive or (progress and progress.step == "check" and not progress.stalled))
 
 
+def is_stalled(member: ClusterMember) -> bool:
+    """Return whether a member responds, but the leader reports that it makes no progress in catching up."""
+    return bool(member.alive and member.progress and member.progress.stalled)
+
+
 def is_refused(member: ClusterMember) -> bool:
     """Return whether a member is kept out for its release."""
     return not member.alive and is_too_old(member.latest_level)
@@ -145,7 +150,8 @@ def of_quorum(view: Cluster, responding: Container[str] = ()) -> Iterator[Findin
     elif quorum.margin == 0 and len(voting) > 1:
         what = "no node may fail now: after one more failure, nothing can be written"
         causes = (f"member-{'too-old' if is_refused(m) else 'down'} {m.id}" for m in voting if is_down(m))
-        cause = fork_findings.KIND if view.forked else next(causes, None)
+        stalled = (f"member-behind {m.id}" for m in voting if is_stalled(m))
+        cause = fork_findings.KIND if view.forked else next(causes, None) or next(stalled, None)
         yield Finding("no-margin", "warning", what, _how_to_gain_a_voter(view)).due_to(cause)
 
 
@@ -153,6 +159,8 @@ def _how_to_gain_a_voter(view: Cluster) -> str:
     members = view.members
     if not all(m.alive for m in members if m.role != "learner"):
         return "bring back the node that is down"
+    if stalled := next((m.id for m in members if m.role != "learner" and is_stalled(m)), None):
+        return f"repair {stalled}, which does not keep up with the leader"
     if learner := next((m.id for m in members if m.role == "learner" and m.alive), None):
         return (
             f"wait until {learner} has caught up and votes, or promote it if it was added with --role learner"

@@ -12,6 +12,8 @@ from typing import Final
 from shoal.base.address import split_address
 from shoal.base.backoff import backoff
 from shoal.base.clock import Clock
+from shoal.peers.fitness import Fitness
+from shoal.peers.hello import Pong
 from shoal.peers.link import TLS_SHUTDOWN_S, Link
 
 BACKOFF_S_MIN: Final = 0.05
@@ -60,6 +62,10 @@ class RoundTrips:
         """Forget the ping in flight, because the connection has closed."""
         self._sent_ms = None
 
+    def current_ms(self, now_ms: int) -> float:
+        """Return the latest sample, or the age of the ping in flight if that is more."""
+        return max([*self._samples_ms[-1:], 0 if self._sent_ms is None else now_ms - self._sent_ms])
+
     def usual_ms(self) -> float | None:
         """Return the 75th percentile of the samples, so that a few stalls do not make the network seem slow."""
         ordered = sorted(self._samples_ms)
@@ -85,6 +91,8 @@ class Dialler:
         self._addresses = tuple(addresses)
         self.control: Link | None = None
         self.bulk: Link | None = None
+        self.fitness: Fitness | None = None
+        """What the peer has said in its response to the last timed ping."""
         self._round_trips = RoundTrips()
         self._connect = connect
         # Both callbacks get the peer's id. `lost` reports that its process has ended, and `broken` only that a working
@@ -114,6 +122,10 @@ class Dialler:
         """The 75th percentile of the recent round-trip times, or None if none was measured."""
         return self._round_trips.usual_ms()
 
+    def current_trip_ms(self) -> float:
+        """How long a round trip takes at the moment."""
+        return self._round_trips.current_ms(self._clock.monotonic_ms())
+
     def on_data(self) -> None:
         """Note that the peer has sent something, on any connection."""
         self._received_ms = self._clock.monotonic_ms()
@@ -139,14 +151,17 @@ class Dialler:
             if link is not None and link.ready:
                 link.ping(self._round_trips.sent(self._clock.monotonic_ms()) if link is self.control else 0)
 
-    def on_pong(self, link: Link, number: int) -> int | None:
+    def on_pong(self, link: Link, pong: Pong) -> int | None:
         """Handle a pong. Return the round-trip time, or None if the ping was not timed.
 
         Only pings on the control connection are timed.
         """
         if link is not self.control:
             return None
-        return self._round_trips.on_pong(number, self._clock.monotonic_ms())
+        trip_ms = self._round_trips.on_pong(pong.number, self._clock.monotonic_ms())
+        if trip_ms is not None:
+            self.fitness = pong.fitness
+        return trip_ms
 
     def try_now(self) -> None:
         """Skip the current backoff delay, because the peer has just connected to this node and so is up."""

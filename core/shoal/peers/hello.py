@@ -8,6 +8,7 @@ import msgspec
 
 from shoal.model.time.shared_time import TimeMessage
 from shoal.peers.addresses import ADDRESSES_MAX
+from shoal.peers.fitness import Fitness
 from shoal.security.certificates import Subject
 from shoal.system.hardware import DIGEST_BYTES, SERIALS_MAX
 from shoal.types import ARCHIVES_MAX
@@ -122,10 +123,11 @@ class Ping(msgspec.Struct, frozen=True, array_like=True, tag="ping"):
 
 
 class Pong(msgspec.Struct, frozen=True, array_like=True, tag="pong"):
-    """The response to a `Ping`, with the sender's time."""
+    """The response to a `Ping`, with the sender's time. `fitness` is None unless the sender offers to lead."""
 
     number: int
     time: TimeMessage | None = None
+    fitness: Fitness | None = None
 
 
 AnyControlMessage: TypeAlias = Hello | Welcome | Refusal | Ping | Pong

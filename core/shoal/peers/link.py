@@ -17,6 +17,7 @@ from shoal.base.portable.sockets import reset_at_close, tcp_counts
 from shoal.base.silence import PACKET_BYTES, TRIPS, Traffic
 from shoal.base.transports import abort
 from shoal.model.time.shared_time import TimeMessage
+from shoal.peers.fitness import Fitness
 from shoal.peers.frames import FRAME_BYTES_MAX, ControlMessage, Decoder, FrameError, encode, pack, unpack
 from shoal.peers.hello import AnyControlMessage, Hello, PeerSeen, Ping, Pong, Refusal, Welcome, objection_to
 from shoal.security.certificates import CertificateError, Subject, subject_of
@@ -40,6 +41,10 @@ class Owner(Protocol):
     @property
     def cluster_id(self) -> str:
         """The id of this node's cluster. Only peer certificates issued for that cluster are accepted."""
+
+    @property
+    def fitness(self) -> Fitness | None:
+        """How well this node would lead, which is sent to peers."""
 
     def link_hello(self) -> Hello:
         """This node's hello message."""
@@ -297,7 +302,7 @@ class Link(asyncio.Protocol):
             self._welcome = True
             self._start()
         elif isinstance(message, Ping) and self.ready and not self.dialled:
-            self._send_control(Pong(message.number, self._owner.link_time()))
+            self._send_control(Pong(message.number, self._owner.link_time(), self._owner.fitness))
         elif isinstance(message, Pong) and self.ready and self.dialled:
             self._owner.link_pong(self, message)
         else:

@@ -31,6 +31,7 @@ from shoal.errors import ConfigError
 from shoal.model.time.shared_time import TimeMessage
 from shoal.peers.acceptor import Acceptor
 from shoal.peers.dialler import Dialler, open_link
+from shoal.peers.fitness import Fitness
 from shoal.peers.frames import encode
 from shoal.peers.hello import OLD_KEY, SAME_NAME, Hello, PeerSeen, Pong, Refusal
 from shoal.peers.link import Link
@@ -103,6 +104,8 @@ class PeerTransport:
     ) -> None:
         self.identity = identity
         """The key and certificate for new connections. Change it with `reload`."""
+        self.fitness: Fitness | None = None
+        """What this node's pongs say about how well it would lead."""
         self._hello = hello
         self._refusal = refusal
         self._receive = received
@@ -250,6 +253,14 @@ class PeerTransport:
         dialler = self._diallers.get(node_id)
         return None if dialler is None else dialler.rtt_ms()
 
+    def current_trip_ms(self, node_id: str) -> float:
+        """How long a round trip to a connected node takes at the moment."""
+        return self._diallers[node_id].current_trip_ms()
+
+    def fitness_of(self, node_id: str) -> Fitness | None:
+        """What a connected node has last said about how well it would lead."""
+        return self._diallers[node_id].fitness
+
     def has_certificate(self, node_id: str, certificate: bytes | None) -> bool:
         """Return whether `certificate` (DER, already verified by TLS) names `node_id` and has a trusted key."""
         known = self._known.get(node_id)
@@ -355,7 +366,7 @@ class PeerTransport:
 
     def link_pong(self, link: Link, pong: Pong) -> None:
         dialler = self._diallers.get(_node_id(link))
-        trip_ms = None if dialler is None else dialler.on_pong(link, pong.number)
+        trip_ms = None if dialler is None else dialler.on_pong(link, pong)
         if trip_ms is not None and pong.time is not None and self._timekeeper is not None:
             self._timekeeper.receive(_node_id(link), pong.time, trip_ms)
 

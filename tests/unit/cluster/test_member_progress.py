@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from shoal.cluster.member_progress import MemberProgress
-from shoal.observe.cluster_findings import is_down, of_members
+from shoal.cluster.member_progress import LateMembers, MemberProgress
+from shoal.observe.cluster_findings import is_down, of_members, of_quorum
+from shoal_host.admin.diagnosis import margin_of
 from tests.support.fakes.cluster_views import cluster_view, member_view
 
 MINUTE_MS = 60_000
@@ -49,3 +50,30 @@ def test_only_the_switch_to_the_copy_excuses_an_unreachable_member() -> None:
         member_view(alive=False, progress=MemberProgress(0, step).view(now_ms)) for step, now_ms in cases
     ]
     assert [*map(is_down, members)] == [False, True, True]
+
+
+def test_only_a_member_that_is_late_and_does_not_gain_counts_as_stalled() -> None:
+    late = LateMembers()
+    for second in range(1, 60):
+        commit = 1_000 + 10 * second
+        matched = {"hangs": 1_000, "loses": 1_000 + 5 * second, "trails": commit - 30, "gains": 15 * second}
+        late.tick(matched, commit, 1_000 * second)
+        assert second > 30 or not late.stalled
+    assert late.stalled.keys() == {"hangs", "loses"}
+    late.tick({"hangs": commit}, commit, MINUTE_MS)
+    assert not late.stalled
+
+
+def test_a_stalled_voter_is_named_as_the_reason_why_no_node_may_fail() -> None:
+    stalled = {"id": "c", "progress": MemberProgress(0).view(MINUTE_MS)}
+    view = cluster_view(
+        members=[{"id": "a"}, {"id": "b"}, stalled], quorum={"size": 2, "alive": 3, "margin": 0}
+    )
+    (finding,) = of_quorum(view)
+    assert (finding.kind, finding.remedy) == ("no-margin", "repair c, which does not keep up with the leader")
+
+
+def test_a_stalled_voter_with_a_full_disk_lowers_the_margin_only_once() -> None:
+    members = [*({"id": name} for name in "abde"), {"id": "c", "progress": MemberProgress(0).view(MINUTE_MS)}]
+    view = cluster_view(members=members, quorum={"size": 3, "alive": 5, "margin": 1})
+    assert margin_of(view, [view, cluster_view(node_id="c", disk_full=True)]) == 1

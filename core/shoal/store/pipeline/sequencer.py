@@ -141,6 +141,8 @@ class Sequencer:
         self._sweep_timer: Timer | None = None
         self.committed_entries = Committed()
         self._in_flight: InFlight | None = None
+        self._backlog_since_ms: int | None = None
+        """Since when no entry is begun, because too many rows wait for the writer."""
         self._closing = self._broken = False
         self._idle = asyncio.Event()
         self._idle.set()
@@ -257,6 +259,14 @@ class Sequencer:
         """Whether commands are slow because a large message is on its way between members."""
         return self._consensus.leader is not None and self._clock.monotonic_ms() < self._transfer_ends_ms
 
+    @property
+    def database_wait_ms(self) -> int:
+        """How long the next entry has been waiting for SQLite, either to write earlier entries or to read."""
+        in_flight = self._in_flight
+        if in_flight is not None and in_flight.own and in_flight.fetched is None:
+            return self._clock.monotonic_ms() - in_flight.began_ms
+        return 0 if self._backlog_since_ms is None else self._clock.monotonic_ms() - self._backlog_since_ms
+
     def _keep_sweeping(self) -> None:
         if self._sweep_timer is None:
             self._swept_ms = self._clock.monotonic_ms()
@@ -294,8 +304,11 @@ class Sequencer:
         if self._in_flight is not None or self._broken:
             return
         if self._applier.backlog > BACKLOG_HIGH:
+            if self._backlog_since_ms is None:
+                self._backlog_since_ms = self._clock.monotonic_ms()
             self.decider.flush()
             return
+        self._backlog_since_ms = None
         if self.committed_entries:
             # Pass a full batch to the SQLite writer now. A node that is catching up may never become idle, so the flush
             # below might not run.

@@ -18,6 +18,7 @@ from shoal.base.futures import cancel_and_wait
 from shoal.cluster.cluster_node import ClusterNode
 from shoal.config import load
 from shoal.errors import ShoalError
+from shoal.peers.hello import Pong
 from shoal.peers.link import Link
 from shoal.store.local import LocalStore
 from shoal_host.bench.harness.bench import Bench
@@ -84,10 +85,10 @@ class Peer:
         self._awaited: dict[int, asyncio.Future[None]] = {}
         self._dialler.on_pong = self._on_pong  # type: ignore[method-assign]  # to receive the pong directly
 
-    def _on_pong(self, link: Link, number: int) -> None:
-        awaited = self._awaited.pop(number, None)
+    def _on_pong(self, link: Link, pong: Pong) -> None:
+        awaited = self._awaited.pop(pong.number, None)
         if awaited is None:
-            self._before(link, number)
+            self._before(link, pong)
         else:
             awaited.set_result(None)
 
