@@ -56,6 +56,13 @@ SETS: Final = (
         ("tests/sim/test_nodes.py", "-k", "in_silence"),
     ),
     LongSet(
+        "liveness",
+        2,
+        "96 simulated clusters in which the faults of a minority never end",
+        ("tests/sim/test_nodes.py", "-k", "other_faults_continue"),
+        expected_s=120,
+    ),
+    LongSet(
         "properties",
         4,
         "every property test with new examples",

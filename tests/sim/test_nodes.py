@@ -1,12 +1,13 @@
 """Seeded simulations that check that nodes respond correctly under node, disk and network faults.
 
-The simulation detects broken rules of consensus and of admission.
+The simulation detects broken rules of consensus and of admission, and a standstill beside faults that never end.
 """
 
 from __future__ import annotations
 
 import multiprocessing
 import os
+import re
 import subprocess
 import sys
 from collections import Counter
@@ -15,13 +16,15 @@ from concurrent.futures import ProcessPoolExecutor
 import pytest
 
 from tests.support import ROOT
-from tests.support.simulation import node_sim, node_sim_rollbacks
-from tests.support.simulation.node_sim_mutants import MUTANTS, OF_ROLLBACKS, SLOW
+from tests.support.simulation import node_sim, node_sim_liveness, node_sim_rollbacks
+from tests.support.simulation.node_sim_liveness import FAULTS, LivenessSimulation
+from tests.support.simulation.node_sim_mutants import MUTANTS, OF_LIVENESS, OF_ROLLBACKS, SLOW
 from tests.support.simulation.node_sim_rollbacks import RollbackSimulation
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
 
 SEEDS = int(os.environ.get("SHOAL_SIM_SEEDS") or "2")
 ROLLBACK_SEEDS = int(os.environ.get("SHOAL_SIM_SEEDS") or in_soak(node_sim_rollbacks.ROUND))
+LIVENESS_SEEDS = int(os.environ.get("SHOAL_SIM_SEEDS") or in_soak(96, otherwise=node_sim_liveness.ROUND))
 VARIED = 100
 """The number of seeds that is enough to produce every kind of fault and every kind of response."""
 PROCESSES = 2
@@ -70,6 +73,33 @@ def test_no_event_is_lost_in_silence_while_a_disk_proves_it() -> None:
         assert min(tally[name] for name in node_sim_rollbacks.EXPECTED) >= 1, tally
     if len(found) >= (node_sim_rollbacks.ROUND if FIRST_SEED else len(node_sim_rollbacks.PLANS)):
         assert min(tally[name] for name in node_sim_rollbacks.OUTCOMES) >= 1, tally
+
+
+def _liveness(seeds: range, mutant: str | None = None) -> list[node_sim.Outcome]:
+    with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
+        return pool.submit(node_sim.outcomes, seeds, mutant, enough=1, kind=LivenessSimulation).result()
+
+
+def test_a_healthy_majority_replaces_a_leader_with_slow_links() -> None:
+    seed = FAULTS.index("slow_links")
+    [outcome] = _liveness(range(seed, seed + 1))
+    assert not outcome.error, outcome.error
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(0)
+def test_a_healthy_majority_works_while_the_other_faults_continue() -> None:
+    failed = [outcome.error for outcome in _in_processes(LIVENESS_SEEDS, LivenessSimulation) if outcome.error]
+    assert not failed, "\n\n".join(failed)
+
+
+@pytest.mark.timeout(0)
+@pytest.mark.parametrize("mutant", OF_LIVENESS)
+@pytest.mark.slow_sampled
+def test_a_broken_rule_is_found_while_faults_continue(mutant: str) -> None:
+    first = FAULTS.index(OF_LIVENESS[mutant])
+    found = _liveness(range(first, 5 * node_sim_liveness.ROUND, node_sim_liveness.ROUND), mutant)
+    assert re.match("the healthy majority does not work|reporting the members", found[-1].error), found[-1]
 
 
 if "SHOAL_SIM_SEED" in os.environ:

@@ -329,17 +329,22 @@ class Simulation:
                 assert found == tables[0][table], (
                     f"{node.name} has another table {table}: {found} {tables[0][table]}"
                 )
-        losses = await self._everything(self.nodes[0], "$retention")
-        violations = check(
-            History(self.client_network.operations, final[0], [each.position for each in losses])
-        )
-        assert not violations, "\n".join(violations)
+        await self._check_responses(self.nodes[0])
         missing = [
             event.position
             for event in final[0]
             if not self.consumers.had[event.position] and event.stream_id != DELETED
         ]
         assert not missing, f"never delivered: {missing}"
+
+    async def _check_responses(self, host: SimNode) -> None:
+        """Compares all that clients were told with the events of a node that is up to date."""
+        events = await self._everything(host)
+        losses = await self._everything(host, "$retention")
+        violations = check(
+            History(self.client_network.operations, events, [each.position for each in losses])
+        )
+        assert not violations, "\n".join(violations)
 
     async def _all_vote(self) -> bool:
         return self.members.voters() == sorted(node.name for node in self.nodes)

@@ -128,10 +128,7 @@ class Client:
         stream = rng.choice(STREAMS)
         known = self._seen.get(stream, NO_STREAM)
         expected = rng.choice((ANY_VERSION, ANY_VERSION, known, known, NO_STREAM))
-        new = []
-        for _ in range(rng.choice((1, 1, 2, 5))):
-            self._count += 1
-            new.append(NewEvent("e", {"n": self._count}, event_id=f"{self.name}-{self._count}"))
+        new = [self._new_event() for _ in range(rng.choice((1, 1, 2, 5)))]
         outcome = "unknown"
         for _ in range(rng.choice((1, 2, 4))):
             outcome = await self._append(host, stream, expected, new)
@@ -140,6 +137,16 @@ class Client:
             host = rng.choice(self.client_network.nodes)
             self.client_network.tally["append again"] += 1
         return outcome == "applied"
+
+    async def append_once(self, host: SimNode) -> bool:
+        """Appends one event without a condition or a retry, and returns whether the append was acknowledged."""
+        return (
+            await self._append(host, self.rng.choice(STREAMS), ANY_VERSION, [self._new_event()]) == "applied"
+        )
+
+    def _new_event(self) -> NewEvent:
+        self._count += 1
+        return NewEvent("e", {"n": self._count}, event_id=f"{self.name}-{self._count}")
 
     async def _append(self, host: SimNode, stream: str, expected: int, new: list[NewEvent]) -> str:
         sent = tuple(HistoryEvent(stream, str(e.event_id), msgspec.json.encode(e.data).decode()) for e in new)

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from shoal.cluster import admission, stale_members
+from shoal.cluster import admission, handover, member_progress, stale_members
 from shoal.cluster.admission import Admission
 from shoal.cluster.monitor import ClusterMonitor
-from shoal.consensus.driver import RaftDriver
+from shoal.consensus.driver import RaftDriver, ResponseTime
 from shoal.errors import ShoalError
 from shoal.node import resources
 from shoal.node.forks import Forks
@@ -81,6 +81,15 @@ OF_ROLLBACKS = (
     "no wait after a crash",
 )
 """Deliberate bugs (mutants) that only the runs with rollbacks detect."""
+OF_LIVENESS = {
+    "a leader needs no quorum": "cannot_be_dialled",
+    "a stalled member is not reported": "hanging_disk",
+    "a leader need not reach everyone": "reaches_one",
+    "slow syncs are not measured": "slow_disk",
+    "waiting for the databases is not measured": "hanging_databases",
+    "a slow leader stays": "slow_links",
+}
+"""Deliberate bugs (mutants) that show only while a fault lasts, each with that fault."""
 
 
 @contextmanager
@@ -119,6 +128,19 @@ def applied(name: str | None) -> Iterator[None]:
                 patch.setattr(Forks, "bounds", lambda _self: [])
             case "no wait after a crash":
                 patch.setattr(stale_members, "RETURN_S", 0.0)
+            case "a leader needs no quorum":
+                patch.setattr(replication.Replication, "has_quorum", lambda _self: True)
+                patch.setattr(handover.Handover, "successor", lambda _self, _others: None)
+            case "a stalled member is not reported":
+                patch.setattr(member_progress, "STALLED_MS", 10**9)
+            case "a leader need not reach everyone":
+                patch.setattr(handover, "_is_fitter", handover._is_quicker)
+            case "slow syncs are not measured":
+                patch.setattr(ResponseTime, "usual_sync_ms", 0)
+            case "waiting for the databases is not measured":
+                patch.setattr(Sequencer, "database_wait_ms", 0)
+            case "a slow leader stays":
+                patch.setattr(handover, "SLOW_MS", 10**9)
             case _:
                 raise ValueError(name)
         yield

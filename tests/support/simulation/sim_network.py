@@ -106,6 +106,9 @@ class SimNetwork:
         self.cuts: set[tuple[str, str]] = set()
         self.rates: dict[tuple[str, str], float] = {}
         """The bytes per second of the (from, to) pairs with a limited rate. Do not combine this with `repeats`."""
+        self.extra_delays_s: dict[tuple[str, str], float] = {}
+        """What the (from, to) pairs with a slow link add to the latency."""
+        self._undialable: set[tuple[str, str]] = set()
         self._busy_until_s: dict[tuple[str, str], float] = {}
         self.delay_s = (0.0002, 0.003)
         self.slow = 0.01
@@ -151,7 +154,7 @@ class SimNetwork:
         return near
 
     def _responding(self, source: str, board: str) -> Endpoint | None:
-        if (source, board) in self.cuts or (board, source) in self.cuts:
+        if (source, board) in self.cuts | self._undialable or (board, source) in self.cuts:
             return None
         peer = self._endpoints.get(board)
         if peer is not None and not peer.process.dead:
@@ -168,7 +171,8 @@ class SimNetwork:
         self.sent(end.process.name, end.other.process.name, data)
         if data and self._rng.random() < self.drops:
             return
-        at_s = max(self._loop.time() + self.rest_s(), end.in_flight[-1][0] if end.in_flight else 0)
+        delay_s = self.rest_s() + self.extra_delays_s.get(end.pair, 0)
+        at_s = max(self._loop.time() + delay_s, end.in_flight[-1][0] if end.in_flight else 0)
         was_idle = not end.in_flight
         if data and end.pair in self.rates:
             end.in_flight += ((at_s, data[at : at + PIECE_BYTES]) for at in range(0, len(data), PIECE_BYTES))
@@ -219,6 +223,11 @@ class SimNetwork:
         """Remove all partitions, and stop dropping and duplicating writes."""
         self.cuts.clear()
         self.repeats = self.drops = 0.0
+
+    def block_dialling(self, pairs: Collection[tuple[str, str]]) -> None:
+        """From now on, let only the second board of each pair open connections to the first, as a firewall does."""
+        self._undialable.update(pairs)
+        self.reset(pairs)
 
     def reset(self, pairs: Collection[tuple[str, str]]) -> None:
         """Break the connections that the first board of each pair has opened to the second."""

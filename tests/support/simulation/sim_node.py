@@ -131,6 +131,8 @@ class SimNode:
         self.usual = DiskFaults(sync_delay_ms=rng.choice((0.05, 1, 10, 40)))
         self.faults = self.usual
         """The disk faults being injected now. While the disk is healthy, they are `usual`: only a sync delay."""
+        self.hangs: Callable[[str], bool] = lambda _worker: False
+        """Says by a worker's name whether its disk hangs for good."""
         self.process: SimProcess | None = None
         self.node: Node | None = None
         self.cluster: ClusterNode | None = None
@@ -256,7 +258,14 @@ class SimNode:
         if self._disk is None or self.process is None:
             raise RuntimeError("a worker needs a running process")
         entries = self._disk.log.entries
-        worker = SimWorker(self._loop, self.process, self.rng, threads=threads, written=lambda: len(entries))
+        worker = SimWorker(
+            self._loop,
+            self.process,
+            self.rng,
+            threads=threads,
+            written=lambda: len(entries),
+            hangs=lambda: self.hangs(name),
+        )
         self._workers[name] = worker
         return worker
 

@@ -22,6 +22,7 @@ class SimWorker:
 
     The callback `written` returns the current length of the disk's write log. `running` maps each unfinished job to the
     range of log entries that the job wrote. A simulated power cut uses this range to discard the job's later writes.
+    Once `hangs` returns true, no further job begins.
     """
 
     def __init__(
@@ -32,12 +33,14 @@ class SimWorker:
         *,
         threads: int,
         written: Callable[[], int],
+        hangs: Callable[[], bool] = lambda: False,
     ) -> None:
         self._loop = loop
         self._process = process
         self._rng = rng
         self._free = threads
         self._written = written
+        self._hangs = hangs
         self._queue: deque[tuple[Job, Done | None]] = deque()
         self._number = 0
         self.running: dict[int, tuple[int, int]] = {}
@@ -48,7 +51,7 @@ class SimWorker:
         self._start()
 
     def _start(self) -> None:
-        while self._queue and self._free:
+        while self._queue and self._free and not self._hangs():
             self._free -= 1
             job, done = self._queue.popleft()
             self._loop.call_soon(self._run, job, done, context=self._process.context)
