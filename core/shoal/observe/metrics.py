@@ -118,9 +118,13 @@ _FROM_NODE: Final = {
     "quorum_margin": Metric(
         "gauge", "Voters that may fail without losing the quorum. Negative without a quorum."
     ),
-    "subscription_lag": Metric("gauge", "Matching events that are not yet settled.", _SUBSCRIPTION),
+    "subscription_lag": Metric(
+        "gauge", "Unprocessed events that the node will deliver by itself.", _SUBSCRIPTION
+    ),
     "subscription_in_flight": Metric("gauge", "Events delivered and not settled.", _SUBSCRIPTION),
-    "subscription_parked": Metric("gauge", "Events parked after too many failed deliveries.", _SUBSCRIPTION),
+    "subscription_parked": Metric(
+        "gauge", "Events that are set aside until they are replayed or skipped.", _SUBSCRIPTION
+    ),
     "subscription_delivered_total": Metric("counter", "Deliveries of events.", _SUBSCRIPTION),
     "subscription_redeliveries_total": Metric("counter", "Repeated deliveries of events.", _SUBSCRIPTION),
 }

@@ -352,9 +352,7 @@ async def park_heads(store, **streams):
     for stream_id, events in streams.items():
         await append(store, *range(events), stream_id=stream_id)
         await store.subscriptions.nack("sub", leases(await store.subscriptions.pull("sub", 1)), "park")
-        while (await store.subscriptions.stats("sub")).lag:
-            assert await store.subscriptions.pull("sub") == []
-            await asyncio.sleep(0)
+        assert await store.subscriptions.pull("sub") == []
 
 
 @pytest.mark.usefixtures("small_window")
@@ -400,7 +398,7 @@ async def test_a_head_releases_nothing_behind_an_event_that_is_parked_for_its_ow
 async def test_a_backlog_behind_an_event_that_runs_out_of_retries_is_parked_too(store, clock, durability):
     worker = await held_up_backlog(store, clock, 100)
     await store.subscriptions.update("sub", max_retries=3, ack_durability=durability)
-    await worker.rounds(8)
+    await worker.rounds()
     assert await figures(store) == (0, 100)
 
 

@@ -109,9 +109,8 @@ class Delivery:
     def waits_for_settlement(self) -> bool:
         """Whether further deliveries may have to wait until pending acks are replicated."""
         # With `keeps_streams`, a lease reserves the event's stream for its consumer until the event is durably settled.
-        # And the replays behind a failed event are loaded only then.
         is_reserved = self._events.ready_queues.keeps_streams and self.waiting > 0
-        return not self.intake.capacity() or is_reserved or bool(self.failed)
+        return not self.intake.capacity() or is_reserved
 
     @property
     def is_full(self) -> bool:

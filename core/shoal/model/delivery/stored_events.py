@@ -17,7 +17,7 @@ from collections.abc import Container, Iterable
 from itertools import islice
 
 from shoal.model.delivery.intake import Intake
-from shoal.model.delivery.item import READY, REPEATED_FAILURES, WAITING, Item
+from shoal.model.delivery.item import READY, REPEATED_FAILURES, SETTLING, WAITING, Item
 from shoal.model.delivery.reasons import BEHIND_EARLIER, BEHIND_FAILING, failures_of
 from shoal.model.delivery.settlement import Settlement
 from shoal.model.delivery.transitions import Transitions
@@ -142,6 +142,16 @@ class StoredEvents:
         """Return the rows of the events that are on their way from the window to the table."""
         window = self._events.window
         return [each for each in self._events.changes.parking() if not window[each.position].is_removed]
+
+    @property
+    def awaits_settlement(self) -> bool:
+        """Whether a stream will be followed, or an event can be recalled, once the pending changes are stored."""
+        events = self._events
+        if not events.changes.settling:
+            return False
+        return bool(events.changes.parking()) or any(
+            each.state == SETTLING for each in events.failed.loaded.values()
+        )
 
     def hold_back(self, firsts: Iterable[Parked]) -> None:
         """Store the waiting events that follow one of `firsts` in its stream, as replays if that one is a replay.

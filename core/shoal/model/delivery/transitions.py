@@ -254,7 +254,7 @@ class Transitions:
             grant.ahead.clear()
             grant.lapsed += ended
             self.consumers.mark_late(grant, self.now_ms)
-        if item in ended:
+        if item in ended and self.turns.blames_timeout(item, self.now_ms):
             self.fail_silently(item, f"not acked in {timeout_ms} ms")
         self.release(ended)
         self._release_later_events(item)

@@ -32,6 +32,8 @@ class Turns:
         self._has_succeeded = False
         self.in_flight: dict[int, str] = {}
         """The consumer of each leased retry, by position."""
+        self._last_timeout = ("", 0, 0)
+        """The consumer, the batch's number and the time of the last ack timeout that was a failure."""
         self._inherited_failures: int | None = 0
         """The sum of the failures under former leaders, until the first retry."""
 
@@ -85,6 +87,26 @@ class Turns:
             self._passes_left = PASSES
         elif self._due:
             self._passes_left -= others
+
+    def blames_timeout(self, item: Item, now_ms: int) -> bool:
+        """Return whether the end of an event's ack timeout is its failure, and remember that.
+
+        It is not if the event is a retry that has waited behind an earlier batch at which its consumer was stuck. The
+        retry would lose its place, and could be behind the same event in each round.
+        """
+        consumer, number, stuck_ms = self._last_timeout
+        batch = item.batch
+        if batch is None:
+            return True
+        if (
+            item.is_retry
+            and item.consumer == consumer
+            and number < batch.number
+            and batch.leased_ms < stuck_ms
+        ):
+            return False
+        self._last_timeout = item.consumer, batch.number, now_ms
+        return True
 
     def note_outcome(self, item: Item, now_ms: int, *, succeeded: bool) -> None:
         """Note how the delivery of an event has ended that had failed before. Call this before a failure is counted."""

@@ -153,37 +153,42 @@ class Batches:
             # A retry may end the consumer, so it must not take the place of events that are merely not read yet.
             now_ms = self._context.now_ms()
             is_patient = now_ms < patience_ms
-            has_all = not (
-                delivery.has_due_retries and is_patient and (self._has_unread() or self._lacks_room())
+            is_coming = (
+                delivery.has_due_retries and is_patient and (self._has_unread() or self._waits_for_write())
             )
-            items = delivery.sender.lease(consumer, count, now_ms, has_all=has_all)
+            items = delivery.sender.lease(consumer, count, now_ms, has_all=not is_coming)
             delivery.intake.free_rows()
             if items:
                 return [], items
-            if is_patient and self._lacks_room():
-                if not await self._make_room():
+            if is_patient and self._waits_for_write():
+                if not await self._write():
                     patience_ms = now_ms
             elif not self.can_read_more():
                 return [], []
             await self.parked.load_replays(count)
             wanted = max(count, BLOCKED_ROWS) if parked or delivery.failed else count
 
-    def _lacks_room(self) -> bool:
-        """Return whether events are unread because failed ones, and those behind them, have filled the window."""
+    def _waits_for_write(self) -> bool:
+        """Return whether further events may be found once those of held-up streams have left the window."""
         delivery = self._delivery
-        may_lease = delivery.in_flight < delivery.options.max_in_flight
-        return bool(delivery.failed) and may_lease and not (delivery.intake.capacity() or self.cursor.at_head)
+        if delivery.in_flight >= delivery.options.max_in_flight:
+            return False
+        has_more = delivery.stored.has_more or (bool(delivery.failed) and not self.cursor.at_head)
+        return (has_more and not delivery.intake.capacity()) or delivery.stored.awaits_settlement
 
-    async def _make_room(self) -> bool:
-        """Move held-up events to the table, and return whether that has made room."""
+    async def _write(self) -> bool:
+        """Move held-up events to the table, and return whether that has changed anything."""
         delivery = self._delivery
         delivery.stored.make_room(REPLAY_ROWS)
-        # After a failure, the writer reverts the changes, and so the window stays full.
-        if delivery.unreplicated or delivery.is_full:
-            await asyncio.wait([self._writer.request()])
-        else:
-            await self._writer.finish_storing()
-        return delivery.intake.capacity() > 0
+        is_leaving = delivery.stored.awaits_settlement
+        write = (
+            self._writer.request() if delivery.unreplicated or delivery.is_full else self._writer.in_flight
+        )
+        if write is None:
+            return False
+        await asyncio.wait([write], timeout=READING_ON_MS / 1_000)
+        # The error of a write concerns those who wait for their acks. The writer reverts its changes.
+        return write.done() and write.exception() is None and (is_leaving or delivery.intake.capacity() > 0)
 
     async def _peek(self, count: int) -> list[Row]:
         delivery = self._delivery

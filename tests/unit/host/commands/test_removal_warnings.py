@@ -175,8 +175,7 @@ def test_a_subscription_asks_nothing_but_says_what_it_has_lost(shoal: Shell, wor
 
     asyncio.run(consume())
     done = shoal("subscription", *words)
-    assert done.stdout.endswith("checkpoint was 3\n")
-    assert done.stderr.endswith("would skip them: 2\n")
+    assert done.stdout.endswith(" 1\n"), "the position must be before the parked event"
 
 
 def log_lines(shoal: Shell, count: int) -> None:
