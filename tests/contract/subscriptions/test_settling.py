@@ -187,7 +187,7 @@ async def test_other_events_are_delivered_during_the_backoff_of_a_nacked_event(s
 
 
 async def test_an_event_is_parked_when_it_has_failed_too_often(store):
-    await prepared(store, max_retries=2, backoff_ms=[], ordered=False)
+    await prepared(store, 1, max_retries=2, backoff_ms=[], ordered=False)
     for attempt in (1, 2, 3):
         (event,) = await pull(store, 1)
         assert (event.position, event.attempt) == (1, attempt)
@@ -195,6 +195,7 @@ async def test_an_event_is_parked_when_it_has_failed_too_often(store):
     (parked,) = await store.subscriptions.parked("sub")
     assert (parked.position, parked.reason, parked.attempts) == (1, "failure 3", 3)
     assert (parked.data, parked.event_type, parked.replaying) == (0, "e", False)
+    await append(store, 2, 3)
     assert positions(await pull(store, 2)) == [2, 3]
     assert await nothing(store)
     assert await checkpoint(store) == 1
@@ -263,12 +264,12 @@ async def test_skipped_events_leave_the_parked_list_and_are_not_redelivered(stor
     assert positions(await store.subscriptions.parked("sub")) == [1, 3, 4]
     assert await store.subscriptions.replay_parked("sub", position=3) == 1
     assert await store.subscriptions.skip_parked("sub") == 2
-    assert positions(await store.subscriptions.parked("sub")) == [3]
+    assert await store.subscriptions.parked("sub") == []
     assert positions(await pull(store, 1)) == [3]
     assert await nothing(store)
 
 
-async def test_an_ordered_stream_continues_when_its_last_parked_event_is_skipped(store):
+async def test_an_ordered_stream_continues_when_its_parked_head_is_skipped(store):
     await prepared(store, 1, ordered=True)
     await store.subscriptions.nack("sub", leases(await pull(store, 1)), "park")
     assert await store.subscriptions.skip_parked("sub") == 1
@@ -276,7 +277,7 @@ async def test_an_ordered_stream_continues_when_its_last_parked_event_is_skipped
     await store.subscriptions.nack("sub", leases(await pull(store, 2)), "park")
     assert await store.subscriptions.skip_parked("sub", position=2) == 1
     await append(store, 4)
-    assert await nothing(store)
+    assert positions(await pull(store, 2)) == [3, 4]
 
 
 @pytest.mark.parametrize("durability", ["durable", "lazy"])
@@ -320,9 +321,8 @@ async def test_a_replayed_event_does_not_overtake_in_an_ordered_stream(store):
     await store.subscriptions.nack("sub", leases(await pull(store, 3)), "park")
     with pytest.raises(InvalidRequest, match="position 1 of the same stream"):
         await store.subscriptions.replay_parked("sub", position=3)
-    for position in (1, 2):
-        assert await store.subscriptions.replay_parked("sub", position=position) == 1
-    assert positions(await pull(store, 2)) == [1, 2]
+    assert await store.subscriptions.replay_parked("sub", position=1) == 1
+    assert positions(await pull(store, 3)) == [1, 2, 3]
 
 
 async def test_a_replayed_event_that_fails_is_parked_again(store):

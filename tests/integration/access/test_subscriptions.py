@@ -27,6 +27,7 @@ USES: list[tuple[str, str, Any, str]] = [
     ("POST", "/attend", {"consumer": "c"}, "consume"),
     ("POST", "/leave", {"consumer": "c"}, "consume"),
     ("GET", "/parked", None, "read"),
+    ("GET", "/failing", None, "read"),
     ("POST", "/parked/replay", None, "append"),
     ("POST", "/parked/skip", None, "append"),
     ("POST", "/reset", {"to": "end"}, "append"),
@@ -152,3 +153,9 @@ async def test_a_listing_has_what_the_token_may_use(guarded: Guarded) -> None:
     listed = (await guarded.call("pub", "GET", "")).json["subscriptions"]
     assert [each["name"] for each in listed] == ["own"]
     assert len((await guarded.call("read", "GET", "")).json["subscriptions"]) == len(FOREIGN) + 2
+
+
+async def test_a_limited_token_sees_no_failing_event_of_another_stream(guarded: Guarded) -> None:
+    for token, streams in (("read", ["pub-1", "secret"]), ("pub", ["pub-1"])):
+        listed = (await guarded.call(token, "GET", "/own/failing")).json["events"]
+        assert [each["stream_id"] for each in listed] == streams

@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import gc
 import shutil
+import sys
 import tracemalloc
 from collections import Counter, defaultdict
 from contextlib import suppress
 
 import pytest
 
+import shoal.sync
+from shoal import ANY_VERSION, NewEvent
 from shoal.errors import EventParked, Timeout
 from shoal.model.delivery import delivery, settlement, turns
 from shoal.node.node import Dependencies
@@ -149,6 +152,18 @@ async def test_a_program_that_embeds_its_store_and_dies_at_a_retry_tries_another
                 await append(store, 1, stream_id=stream_id)
             await periodic_run(store, handled, "abc" if start < 9 else "ab")
     assert handled == ["c"]
+
+
+@pytest.mark.parametrize("runs", [False, True], ids=["loop", "run"])
+@pytest.mark.parametrize(("code", "first_after"), [("no address", "good"), (0, "bad")])
+def test_an_exit_with_an_error_fails_the_event_and_a_normal_exit_does_not(tmp_path, runs, code, first_after):
+    with shoal.sync.open("main", data_dir=tmp_path) as store:
+        for stream_id in ("bad", "good"):
+            store.streams.append(stream_id, ANY_VERSION, [NewEvent("e", {})])
+        subscribed = store.subscriptions.subscribe("all", None, "sub", backoff_ms=[3_600_000])
+        with pytest.raises(SystemExit), subscribed as consumer:
+            consumer.run(lambda _: sys.exit(code)) if runs else sys.exit(next(consumer) and code)
+        assert store.subscriptions.pull("sub")[0].stream_id == first_after
 
 
 @pytest.mark.parametrize("options", [{}, {"ordered": False, "max_retries": 999}])

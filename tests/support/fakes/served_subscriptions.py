@@ -23,6 +23,7 @@ from shoal.store.subscriptions.subscriptions import LocalSubscriptions
 from shoal.testing.clock import FakeClock
 from shoal.types import (
     Delivered,
+    FailingEvent,
     ParkedEvent,
     ParkedPage,
     Subscription,
@@ -178,6 +179,10 @@ class ScriptedSubscriptions:
     async def parked_page(self, name: str, after: int, count: int) -> ParkedPage:
         self._record("parked_page", name, after, count)
         return ParkedPage([set_aside(8)], 8)
+
+    async def failing(self, name: str, after: int, count: int) -> builtins.list[FailingEvent]:
+        self._record("failing", name, after, count)
+        return [FailingEvent(8, "pub-1", 0, 2, "bad"), FailingEvent(9, "secret", 0, 2, None)]
 
     async def replay_parked(
         self, name: str, limit: int | None, check: SubscriptionCheck | None = None, *, position: int | None

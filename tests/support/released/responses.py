@@ -88,6 +88,16 @@ def _comparable(listed: dict[str, Any]) -> dict[str, Any]:
     return others | {"condition": next(filter(None, conditions))}
 
 
+def first_replays(responses: Responses) -> Responses:
+    """The statistics that must show the replays which releases up to 0.11.0 have listed among the parked events."""
+    return {
+        path.replace("/parked?limit=10000", "/stats"): [200, {"first_waiting": first}]
+        for path, (_, body) in responses.items()
+        if "/parked?" in path
+        and (first := next((each["position"] for each in body["events"] if each["replaying"]), None))
+    }
+
+
 def lost(old: Any, new: Any, where: str = "") -> Iterator[str]:
     """Yields each place where `new` lacks or changes something in `old`. Additions are allowed."""
     if isinstance(old, dict) and isinstance(new, dict):
@@ -102,6 +112,11 @@ def lost(old: Any, new: Any, where: str = "") -> Iterator[str]:
             else:
                 yield from lost(value, new[key], place)
     elif isinstance(old, list) and isinstance(new, list):
+        # A replay is no longer listed as parked. `first_replays` finds it.
+        old, new = (
+            [each for each in items if not (isinstance(each, dict) and each.get("replaying") is True)]
+            for items in (old, new)
+        )
         if len(old) != len(new):
             yield f"{where} had {len(old)} items and has {len(new)}"
         for number, (value, other) in enumerate(zip(old, new, strict=False)):

@@ -178,6 +178,8 @@ class PullingConsumer(Consumer):
         """The position of the latest nack in each stream of an ordered subscription."""
         self._fetches = 0
         self._current: Delivered | None = None
+        self._failure: tuple[Delivered, BaseException] | None = None
+        """The event at which the program has ended with an error, and that error."""
         self._last_lease = ""
         """The lease of the batch's last event, whose ack is sent at once."""
         self._pulling: asyncio.Task[tuple[list[Delivered], int]] | None = None
@@ -218,13 +220,21 @@ class PullingConsumer(Consumer):
         self._state = "left"
         self._end_handling()
         error = exc[1] if len(exc) > 1 else None
+        if self._current is not None and isinstance(error, BaseException):
+            self.note_exit(self._current, error)
         try:
             with one_history(self._span):
-                await self._leave(error if isinstance(error, Exception) else None)
+                await self._leave()
         except Exception:
             # If an exception ended the `async with` block, do not hide it behind an error from the cleanup.
             if error is None:
                 raise
+
+    def note_exit(self, event: Delivered, error: BaseException) -> None:
+        """Note that `error` ends the program's work at `event`. Unless it is a normal exit, the event has failed."""
+        # Otherwise the event would go first again at each start, and so stop all streams.
+        if isinstance(error, Exception) or (isinstance(error, SystemExit) and error.code):
+            self._failure = event, error
 
     def stop(self) -> None:
         self.is_stopped = True
@@ -239,7 +249,7 @@ class PullingConsumer(Consumer):
         if self._home is not None:
             self._home.require()
 
-    async def _leave(self, failure: Exception | None) -> None:
+    async def _leave(self) -> None:
         """Send the pending acks and leave the subscription. Every step is tried even if an earlier step failed."""
         async with AsyncExitStack() as steps:  # the steps run in reverse order
             if self._keep_alive_task is not None:
@@ -249,9 +259,9 @@ class PullingConsumer(Consumer):
             steps.push_async_callback(
                 self._tell_node, partial(self._subscriptions.leave, self.name, self.consumer)
             )
-            # The body of `async with` raised while processing the current event, so nack that event for a retry.
-            if failure is not None and self._current is not None:
-                nack = partial(self._subscriptions.nack, self.name, [self._current.lease], "retry", None)
+            if self._failure is not None:
+                event, failure = self._failure
+                nack = partial(self._subscriptions.nack, self.name, [event.lease], "retry", None)
                 steps.push_async_callback(self._tell_node, partial(nack, nack_reason(failure)))
             steps.push_async_callback(_unless_gone, self._send_acks)
             if self._pulling is not None:

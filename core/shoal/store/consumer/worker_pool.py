@@ -63,6 +63,7 @@ class Settler(Protocol):
         """Whether the leases may have ended, through a reset or for lack of a timely ack or extension."""
 
     def begin_handling(self) -> Handling: ...
+    def note_exit(self, event: Delivered, error: BaseException) -> None: ...
     async def next_batch(self, most: int, busy_streams: Sequence[str] = ()) -> Sequence[Delivered]: ...
     # This returns False if the ack must not wait for a batch. The caller then sends it with `ack`.
     def queue_ack(self, event: Delivered) -> bool: ...
@@ -375,6 +376,7 @@ class Pool:
             if not isinstance(error, KeyboardInterrupt):
                 where = self._settler.name, escape_controls(event.stream_id), event.version
                 _log.warning("subscription %r: the handler ends `run` at %s@%d with %r", *where, error)
+                self._settler.note_exit(event, error)
             raise
         else:
             if not is_awaited:

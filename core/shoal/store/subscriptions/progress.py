@@ -103,7 +103,9 @@ class Progress:
         context = self._context
         state = state_of(self._context, name)
         created_us = state.created_us
-        await self._count(state, sharing)
+        # An empty query waits for the commands that are being applied.
+        await context.read_applied(lambda _: None)
+        await self._count(require_same(self._context, name, created_us), sharing)
         state = require_same(self._context, name, created_us)
         head = context.memory.state.position
         lag = self.lag_of(state)

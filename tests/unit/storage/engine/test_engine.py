@@ -113,7 +113,7 @@ ALL_STREAMS = {"a": [("s", 2), ("t", 0)], "b": [("u", 0)]}
 
 def subscribed(made):
     return {
-        (store, name, state.checkpoint, state.settled, file.parked_counts.get(name))
+        (store, name, state.checkpoint, state.settled, sum(file.parked_counts.get(name, ())))
         for store, file in made.stores.items()
         for name, state in file.subscriptions().items()
     }

@@ -45,8 +45,7 @@ def dispatcher() -> Dispatcher:
         context,
         WakeupIndex(),
         state,
-        resumed=False,
-        extended={},
+        handover=None,
         is_awaited=lambda: False,
     )
 
