@@ -91,6 +91,13 @@ SETS: Final = (
         expected_s=150,
     ),
     LongSet(
+        "failing-streams",
+        1,
+        "120 subscriptions that must make progress while streams keep failing",
+        ("tests/sim/test_failing_streams.py", "-k", "many_runs"),
+        expected_s=150,
+    ),
+    LongSet(
         "alike",
         1,
         "22,500 random calls of embedded, remote and in-memory stores",

@@ -1,0 +1,38 @@
+"""While some streams keep failing, the others make progress, the failing ones are retried, and the figures say so."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.promises.apart import apart
+from tests.support.simulation.failing_streams.plan import FAULTS
+from tests.support.simulation.failing_streams.runs import check
+from tests.support.simulation.seeds import FIRST_SEED, in_soak
+
+QUICK_SEEDS = (5, 7)
+SEEDS = in_soak(120, otherwise=40)
+STEPS = (
+    *FAULTS,
+    *("ack by position", "crash of the node", "restart", "exact lag", "mend", "replay", "skip", "skip all"),
+    *("reset forwards", "reset backwards"),
+)
+
+
+def test_a_few_runs_make_progress(tmp_path: Path) -> None:
+    report = apart(check, tmp_path, QUICK_SEEDS)
+    assert not report.broken, "\n\n".join(report.broken.values())
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_many_runs_make_progress(tmp_path: Path) -> None:
+    report = apart(check, tmp_path, range(FIRST_SEED, FIRST_SEED + SEEDS))
+    assert not report.broken, "\n\n".join(report.broken.values())
+    assert all(report.tally[step] for step in STEPS), report.tally
+
+
+@pytest.mark.slow
+def test_a_seed_determines_the_run(tmp_path: Path) -> None:
+    assert apart(check, tmp_path, QUICK_SEEDS) == apart(check, tmp_path, QUICK_SEEDS)
