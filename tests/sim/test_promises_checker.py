@@ -10,7 +10,7 @@ from shoal.errors import LeaseExpired, Timeout
 from shoal.types import SubscriptionOptions
 from tests.support.promises.checker import violations
 from tests.support.promises.history import History, Leased, Ref
-from tests.support.promises.observer import Listing, LossRecord
+from tests.support.promises.observer import Figures, Listing, LossRecord
 
 Step = tuple[str, Any, dict[str, Any]]
 """The kind of a call, its result or the class of its error, and its arguments."""
@@ -96,9 +96,15 @@ def broken(history: History) -> set[str]:
         ("removed", [DELETE, lost(2), pull(A0)]),
         ("not parked", [pull(A0), answer("park", A0), pull(A0, attempt=2)]),
         ("in flight", [pull(A0, A1)]),
-        ("stuck", [at_rest(replaying=(A0, A1))]),
+        ("listed", [at_rest(replaying=(A0, A1))]),
         ("parked", [pull(A0), answer("retry", A0), at_rest(A0, A1)]),
         ("parked", [pull(A0), answer("park", A0), REPLAY, *processed(A0, 2), at_rest(A1)]),
+        ("parked", [pull(A0), answer("park", A0), ("discard", 1, {"event": A0}), at_rest(A1)]),
+        ("lag", [("figures", Figures(1, 0, []), {})]),
+        ("lag", [*processed(A0), ("figures", Figures(2, 0, []), {})]),
+        ("lag", [("figures", Figures(2, 1, []), {})]),
+        ("starved", [("outage", Figures(2, 0, []), {"stream": "b"})]),
+        ("not retried", [("outage", Figures(2, 0, []), {"stream": "a"})]),
         ("skipped", [*processed(A0), at_rest()]),
         ("protection", [scavenge(1, force=False), lost(1)]),
         ("protection", [pull(A0), answer("park", A0), scavenge(1, force=False), lost(1)]),

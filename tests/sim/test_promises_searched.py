@@ -6,12 +6,13 @@ import pytest
 
 from tests.support.promises.apart import apart
 from tests.support.promises.mutants import MUTANTS, broken_by
-from tests.support.promises.search import APPENDED, QUICK, REMOVALS, Report, search
+from tests.support.promises.search import APPENDED, FAILED_TWICE, QUICK, REMOVALS, Report, search
 from tests.support.promises.world import DELAY_MS, Setting
 
 PARKED = (*APPENDED, "pull: x 1", "park: x")
 REPLAYED = (*PARKED, "replay")
 DEEP_STATES = 10_000
+LEAST_STATES = {"position": 5, "head": 5}
 
 
 def _require_kept(report: Report, least_states: int) -> None:
@@ -24,7 +25,9 @@ def _require_kept(report: Report, least_states: int) -> None:
 @pytest.mark.parametrize("name", QUICK)
 def test_one_disturbance_at_any_moment_keeps_the_promises(name: str) -> None:
     setting, kinds, start = QUICK[name]
-    _require_kept(apart(search, setting, 1, kinds, start=start), 25 if kinds != REMOVALS else 4)
+    _require_kept(
+        apart(search, setting, 1, kinds, start=start), LEAST_STATES.get(name, 25) if kinds != REMOVALS else 4
+    )
 
 
 @pytest.mark.slow
@@ -51,6 +54,22 @@ def test_all_sequences_after_a_parked_event_keep_the_promises(
     setting: Setting, start: tuple[str, ...]
 ) -> None:
     _require_kept(apart(search, setting, 1, start=start), 40)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("setting", "start"),
+    [
+        (Setting(endless=True, outage="retry", tiny=True), (*FAILED_TWICE, "append", "append")),
+        (Setting(endless=True, outage="timeout", lazy=True), (*FAILED_TWICE, "append", "append")),
+        (Setting(outage="retry", ordered=False, tiny=True), (*APPENDED, "pull: x 3", "retry: x")),
+    ],
+    ids=["endless", "timeouts", "limited"],
+)
+def test_all_sequences_make_progress_while_a_stream_keeps_failing(
+    setting: Setting, start: tuple[str, ...]
+) -> None:
+    _require_kept(apart(search, setting, 1, start=start), 100)
 
 
 @pytest.mark.slow
@@ -96,8 +115,14 @@ def test_a_replay_that_a_new_leader_inherits_is_not_left_parked_by_a_lazy_acknow
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize(
     "setting",
-    [Setting("xy"), Setting(tiny=True), Setting(lazy=True), Setting("xy", ordered=False, tiny=True)],
-    ids=["two", "tiny", "lazy", "unordered"],
+    [
+        Setting("xy"),
+        Setting(tiny=True),
+        Setting(lazy=True),
+        Setting("xy", ordered=False, tiny=True),
+        Setting(tiny=True, endless=True, outage="retry"),
+    ],
+    ids=["two", "tiny", "lazy", "unordered", "endless"],
 )
 def test_deeper_sequences_keep_the_promises(setting: Setting) -> None:
     report = apart(search, setting, 4, start=APPENDED, most_states=DEEP_STATES)

@@ -27,6 +27,8 @@ class Actors:
         self._options = observer.history.options
         self.consumers = "xyz"[: rng.randint(1, 3)]
         self._failure_rate = rng.choice((0.0, 0.1, 0.3))
+        self._is_broken = self._happens(0.4)
+        """Whether every event of the second stream fails."""
         self._slow_s = rng.choice((0.0, 0.05, 0.15))
         self._orders = count()
         self._is_stopping = False
@@ -44,6 +46,7 @@ class Actors:
             (self._remove, 0.3),
             (self._retain, 0.5),
             (self._attend_to_parked, 0.4),
+            (self._attend_to_failing, 0.4),
             (self._read, 0.15),
             (self._watch_progress, 0.03),
             *((partial(self._work, name), 0.05) for name in self.consumers),
@@ -123,6 +126,10 @@ class Actors:
             )
             await self._rng.choice(choices)()
 
+    async def _attend_to_failing(self) -> None:
+        if failing := await self._observer.failing():
+            await self._observer.discard(self._rng.choice(failing))
+
     # -- workers ---------------------------------------------------------------------------------
 
     async def _work(self, consumer: str) -> None:
@@ -159,6 +166,8 @@ class Actors:
                 await observer.extend(leased)
             fails = self._happens(self._failure_rate)
             action: Action = self._rng.choice(REJECTIONS) if fails else "ack"
+            if self._is_broken and leased.event.stream == STREAMS[1]:
+                action = "retry"
             is_accepted = await observer.answer(action, leased)
             if self._options.ordered and (action in ("retry", "park") or not is_accepted):
                 return

@@ -6,6 +6,7 @@ from typing import Final
 
 from tests.support.promises import completeness_promises as completeness
 from tests.support.promises import delivery_promises as delivery
+from tests.support.promises import progress_promises as progress
 from tests.support.promises import reading_promises as reading
 from tests.support.promises.facts import Facts, Violation
 from tests.support.promises.history import History
@@ -22,6 +23,8 @@ OF_EACH_EVENT: Final = (
     completeness.protection,
     completeness.protection_of_states,
     completeness.caught_up,
+    progress.progress,
+    progress.only_for_the_owner,
     reading.visibility,
 )
 OF_THE_WHOLE: Final = (
@@ -30,6 +33,7 @@ OF_THE_WHOLE: Final = (
     completeness.end_of_protection,
     completeness.losses,
     completeness.nothing_left,
+    progress.lag,
     reading.sequences,
     reading.conditions,
 )

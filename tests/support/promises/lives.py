@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from shoal.errors import EventsNeeded, InvalidRequest, LeaseExpired
+from shoal.types import ENDLESS_RETRIES
 from tests.support.promises.history import NEVER, Call, History, Leased, Ref
 
 FINISHING: Final = ("ack", "skip", "through")
@@ -123,7 +124,9 @@ def _add_discards(history: History, lives: dict[Ref, Life]) -> None:
         if call["event"] is not None:
             named = [call["event"]]
         else:
-            named = [each for each in history.of("parked") if each.ended < call.began][-1].result.parked
+            named = _last_before(history, "parked", call).result.parked
+            if history.options.max_retries == ENDLESS_RETRIES:
+                named = named + _last_before(history, "failing", call).result
         # The call returns only a number. If that is not the expected one, it may have skipped other events.
         is_exact = call.result == len(named)
         if call.result == 0:
@@ -133,6 +136,10 @@ def _add_discards(history: History, lives: dict[Ref, Life]) -> None:
             if life.append.began < call.ended:
                 life.may_be_finished = min(life.may_be_finished, call.began)
                 life.discarded_by = min(life.discarded_by, call.ended if is_exact else NEVER)
+
+
+def _last_before(history: History, kind: str, call: Call) -> Call:
+    return [each for each in history.of(kind) if each.ended < call.began][-1]
 
 
 def _add_removals(history: History, life: Life, reads: list[tuple[Call, set[Ref]]]) -> None:

@@ -43,10 +43,18 @@ Action = Literal["ack"] | NackAction
 
 
 class Listing(NamedTuple):
-    """The subscription's list of parked events, of which some are being replayed."""
+    """The subscription's list of parked events. None should be marked as being replayed."""
 
     parked: list[Ref]
     replaying: list[Ref]
+
+
+class Figures(NamedTuple):
+    """Two numbers of the statistics, and the parked events that are listed at the same moment."""
+
+    lag: int
+    parked: int
+    listed: list[Ref]
 
 
 class LossRecord(NamedTuple):
@@ -198,9 +206,9 @@ class Observer:
         return call.error is None
 
     async def ack_through(self, *events: Leased) -> None:
-        """Acknowledge a batch by its highest position."""
+        """Acknowledge by the position of the last of these events. The caller says which others that covers."""
         with self.history.record("answer", InvalidRequest, NoQuorum, action="through", events=events):
-            await self.store.subscriptions.ack_through(NAME, max(each.event.position for each in events))
+            await self.store.subscriptions.ack_through(NAME, events[-1].event.position)
 
     async def extend(self, event: Leased) -> None:
         """Ask for more time."""
@@ -224,6 +232,20 @@ class Observer:
             )
         return listing
 
+    async def failing(self) -> list[Ref]:
+        """List the events that keep failing."""
+        with self.history.record("failing") as call:
+            events = await self.store.subscriptions.failing(NAME)
+            call.result = [Ref(each.stream_id, each.version, each.position) for each in events]
+        return list(call.result)
+
+    async def figures(self) -> Figures:
+        """Read the lag and the parked events. No other call may be open, and no lazy answer may be pending."""
+        with self.history.record("figures") as call:
+            stats = await self.store.subscriptions.stats(NAME)
+            figures = call.result = Figures(stats.lag, stats.parked, (await self.parked()).parked)
+        return figures
+
     async def replay(self, event: Ref | None = None) -> None:
         """Replay one parked event, or all."""
         with self.history.record("replay", InvalidRequest, NoQuorum, event=event) as call:
@@ -232,7 +254,7 @@ class Observer:
             )
 
     async def discard(self, event: Ref | None = None) -> None:
-        """Skip one parked event, or all."""
+        """Skip one event that is parked or has failed, or all that are parked or are retried without end."""
         with self.history.record("discard", NoQuorum, event=event) as call:
             call.result = await self.store.subscriptions.skip_parked(NAME, position=event and event.position)
 
@@ -241,7 +263,9 @@ class Observer:
         with self.history.record("reset", earlier_losses=len(await self.losses())):
             # Unlike `reset`, this does not warn that some events have been removed.
             await self.store.subscriptions.restart(NAME, "beginning", None)
-        self.history.set_aside("pull", "answer", "extend", "parked", "replay", "discard", "stats", "wait")
+        self.history.set_aside(
+            "pull", "answer", "extend", "parked", "failing", "replay", "discard", "stats", "wait"
+        )
 
     async def is_idle(self) -> bool:
         """Return whether the statistics show no event that is due or in flight."""

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from shoal.node.node import Node
 from shoal.storage.dependencies import Dependencies
 from shoal.store.streams.losses import MAX_DELAY_S
-from shoal.types import SubscriptionOptions
+from shoal.types import ENDLESS_RETRIES, SubscriptionOptions
 from tests.support.fixtures.nodes import small
 from tests.support.promises.actors import STREAMS, Actors
 from tests.support.promises.checker import violations
@@ -76,13 +76,14 @@ def run(directory: Path, seed: int) -> History:
 
 
 def _some_options(rng: random.Random) -> SubscriptionOptions:
+    ordered = rng.random() < 0.7
     return SubscriptionOptions(
-        ordered=rng.random() < 0.7,
+        ordered=ordered,
         strategy=rng.choice(("single", "round_robin", "by_stream")),
         ack_durability=rng.choice(("durable", "durable", "lazy")),
         checkpoint_interval_ms=50,
         max_in_flight=rng.choice((4, 50)),
-        max_retries=rng.choice((0, 1, 2, 10)),
+        max_retries=ENDLESS_RETRIES if ordered and rng.random() < 0.4 else rng.choice((0, 1, 2, 10)),
         backoff_ms=rng.choice(((), (10, 200))),
         ack_timeout_ms=400,
         consumer_timeout_ms=800,

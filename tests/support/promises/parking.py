@@ -1,7 +1,8 @@
 """Works out when the manual allows each event to be parked.
 
 An event is parked at a consumer's request, after its last retry, or in an ordered subscription behind a parked event
-of its stream. It stays parked until it is replayed, skipped or removed.
+of its stream. It stays parked until it is replayed, skipped or removed, or until the event behind which it was parked
+is replayed or skipped.
 """
 
 from __future__ import annotations
@@ -17,12 +18,14 @@ from tests.support.promises.lives import FORGETTING, INTERRUPTING, Handout, Life
 class Spell(NamedTuple):
     """An event may be parked from `start` to `end`.
 
-    A replay of all events that begins after `settled` ends the spell, and also those that it has caused.
+    A replay or a skip that begins after `settled` ends the spell. By `released`, that has also ended the spells which
+    this one has caused. The removal of the event ends only its own.
     """
 
     start: float
     settled: float
     end: float
+    released: float
 
 
 class Parking:
@@ -34,12 +37,12 @@ class Parking:
         self._spells: dict[Ref, set[Spell]] = {}
         blocking: dict[str, set[Spell]] = defaultdict(set)
         for event, life in lives.items():
-            causes = [*self._own_causes(life)]
+            causes = [(start, settled, NEVER) for start, settled in self._own_causes(life)]
             if history.options.ordered:
                 ahead = {each for each in blocking[event.stream] if each.end > life.append.began}
                 blocking[event.stream] = ahead
-                causes += [(each.start, self._last_effect(each)) for each in ahead]
-            spells = {Spell(start, settled, self._end(life, settled)) for start, settled in causes}
+                causes += [(each.start, self._last_effect(each), each.released) for each in ahead]
+            spells = {self._spell(life, *cause) for cause in causes}
             self._spells[event] = {each for each in spells if each.start < each.end}
             blocking[event.stream] |= self._spells[event]
 
@@ -118,9 +121,10 @@ class Parking:
     def _covers(release: Call, life: Life) -> bool:
         return release["event"] is None or (release["event"] == life.event and release.result == 1)
 
-    def _end(self, life: Life, settled: float) -> float:
+    def _spell(self, life: Life, start: float, settled: float, cause_released: float) -> Spell:
         ends = (call.ended for call in self._releases if call.began > settled and self._covers(call, life))
-        return first([life.gone_by, *ends])
+        released = first([cause_released, *ends])
+        return Spell(start, settled, min(released, life.gone_by), released)
 
     def _last_effect(self, spell: Spell) -> float:
         """Return the tick after which a replay of all events must release those that are parked behind `spell`."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
+from tests.support.promises.history import Ref
 from tests.support.promises.observer import Listing, Observer
 
 CONSUMER: Final = "last"
@@ -17,21 +18,32 @@ Pause = Callable[[], Awaitable[None]]
 async def come_to_rest(
     observer: Observer, consumers: Iterable[str], streams: Iterable[str], pause: Pause
 ) -> None:
-    """Replace `consumers` by one that never fails, replay what is parked, and see whether `streams` continue.
+    """Replace `consumers` by one that never fails, replay the parked heads, and see whether `streams` continue.
 
     `pause` must outlast the delay of a retry, and that of a lazy acknowledgement.
     """
     observer.history.note("nothing fails from here on")
     for consumer in consumers:
         await observer.leave(consumer)
-    if (await _work_off(observer, pause)).parked:
-        await observer.replay()
+    # An event that was parked for a reason of its own becomes the head when the one before it is replayed.
+    for _ in range(observer.head):
+        if not (heads := _heads(observer, await _work_off(observer, pause))):
+            break
+        for head in heads:
+            await observer.replay(head)
     for stream in streams:
         await observer.append(stream)
     await _work_off(observer, pause)
     await observer.wait_for()
     await observer.is_idle()
     await observer.read()
+
+
+def _heads(observer: Observer, listing: Listing) -> list[Ref]:
+    """Return the parked events that wait for no other one."""
+    if not observer.history.options.ordered:
+        return listing.parked
+    return sorted({each.stream: each for each in reversed(listing.parked)}.values())
 
 
 async def _work_off(observer: Observer, pause: Pause) -> Listing:
@@ -41,7 +53,7 @@ async def _work_off(observer: Observer, pause: Pause) -> Listing:
         if batch := await observer.pull(CONSUMER, 100):
             await observer.answer("ack", *batch)
             pauses = 0
-        elif pauses == PAUSES or (await observer.is_idle() and not (await observer.parked()).replaying):
+        elif pauses == PAUSES or await observer.is_idle():
             break
         else:
             pauses += 1

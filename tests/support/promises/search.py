@@ -14,6 +14,7 @@ from math import inf
 from typing import Final
 
 from tests.support.promises.checker import violations
+from tests.support.promises.outage import PASSES
 from tests.support.promises.thresholds import patched
 from tests.support.promises.traces import explain
 from tests.support.promises.world import DISTURBANCES, STATE_DISTURBANCES, Setting, World
@@ -27,6 +28,7 @@ TINY: Final = {
 Path = tuple[str, ...]
 
 APPENDED: Final = ("append",) * 3
+FAILED_TWICE: Final = ("append", *("pull: x 1", "retry: x", "timeout") * 2)
 REMOVALS: Final = ("scavenge", "retention", "delete")
 QUICK: Final[dict[str, tuple[Setting, tuple[str, ...], Path]]] = {
     "removal": (Setting(), ("delete", "forced delete", "force"), APPENDED),
@@ -40,6 +42,17 @@ QUICK: Final[dict[str, tuple[Setting, tuple[str, ...], Path]]] = {
     ),
     "replay": (Setting(), ("retry", "park", "scavenge"), (*APPENDED, "pull: x 3", "park last: x", "replay")),
     "handover": (Setting("xy", "aa"), ("retry", "timeout", "failover"), ("append", "append", "pull: x 2")),
+    "outage": (Setting(events="ab", endless=True, outage="retry"), ("discard", "failover"), FAILED_TWICE),
+    "position": (
+        Setting(events="ab"),
+        ("through",),
+        ("append", "append", "pull: x 2", "retry: x", "timeout", "pull more: x"),
+    ),
+    "head": (
+        Setting(events="aa"),
+        ("replay one", "discard one"),
+        ("append", "append", "pull: x 2", "park: x"),
+    ),
 }
 """The searches of `make test`. Each has a setting, the kinds of its one disturbance, and its first steps."""
 
@@ -68,7 +81,7 @@ def search(
     report = Report()
     seen: set[bytes] = set()
     paths = [deque([start]), *(deque[Path]() for _ in range(disturbances))]
-    with patched(TINY if setting.tiny else {}):
+    with patched({("model.delivery.turns", "PASSES"): PASSES, **(TINY if setting.tiny else {})}):
         for used, queue in enumerate(paths):
             while queue and report.states < most_states:
                 path = queue.popleft()

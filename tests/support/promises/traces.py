@@ -9,7 +9,7 @@ from tests.support.promises.history import Call, History, Leased, Ref
 
 LINES: Final = 25
 LINE_CHARS: Final = 160
-OBSERVATIONS: Final = ("parked", "stats", "wait", "read", "tail", "losses")
+OBSERVATIONS: Final = ("parked", "failing", "figures", "stats", "wait", "read", "tail", "losses")
 """Calls that change nothing. A trace has such a call only if it shows the violation."""
 
 

@@ -13,10 +13,11 @@ from shoal.errors import NoQuorum
 from shoal.model.machine.commands import Settle
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
-from shoal.types import ANY_VERSION, NewEvent, SubscriptionOptions
+from shoal.types import ANY_VERSION, ENDLESS_RETRIES, NewEvent, SubscriptionOptions
 from tests.support.promises.history import History, Leased, Ref
 from tests.support.promises.lives import FINISHING
 from tests.support.promises.observer import NAME, Action, Observer
+from tests.support.promises.outage import Failure, outage
 from tests.support.promises.rest import come_to_rest
 from tests.support.promises.shapes import shape
 
@@ -49,16 +50,19 @@ class Setting:
     hold_ms: int | None = None
     tiny: bool = False
     """Whether one event fills a page of replays, and one later acknowledgement overtakes an event."""
+    endless: bool = False
+    outage: Failure | None = None
+    """How the first stream keeps failing after the last step, if it does."""
 
     @property
     def options(self) -> SubscriptionOptions:
-        """The options of the subscription, in which a second failure parks an event."""
+        """The options of the subscription, in which a second failure parks an event unless retries are endless."""
         return SubscriptionOptions(
             ordered=self.ordered,
             strategy="round_robin" if len(self.consumers) > 1 else "single",
             ack_durability="lazy" if self.lazy else "durable",
             retention_hold_max_ms=self.hold_ms,
-            max_retries=1,
+            max_retries=ENDLESS_RETRIES if self.endless else 1,
             backoff_ms=(DELAY_MS,),
             ack_timeout_ms=DELAY_MS,
             checkpoint_interval_ms=DELAY_MS,
@@ -81,6 +85,7 @@ class World:
         self._in_vain: set[str] = set()
         """The consumers that have pulled nothing since the last other step. A further pull would be the same."""
         self._parked: list[Ref] = []
+        self._failing: list[Ref] = []
         self._fails_write = False
 
     async def begin(self) -> None:
@@ -115,7 +120,8 @@ class World:
         if len(hand) > 1:
             steps[f"park last: {consumer}"] = partial(self._answer, consumer, "park", hand[-1])
         if len(self._hands) == 1:  # Several consumers share by `round_robin`, which refuses this.
-            steps[f"through: {consumer}"] = partial(self._ack_through, consumer)
+            highest = max(hand, key=lambda each: each.event.position)
+            steps[f"through: {consumer}"] = partial(self._ack_through, consumer, highest)
         return steps
 
     def _steps_of_operator(self) -> dict[str, Step]:
@@ -137,10 +143,12 @@ class World:
             if not self._fails_write:
                 steps["failed write"] = self._fail_next_write
         # With lazy acknowledgements, an event can be parked before it is listed.
-        if self._parked or (self._setting.lazy and self.history.of("answer")):
+        if self._parked or self._failing or (self._setting.lazy and self.history.of("answer")):
             steps |= {"replay": observer.replay, "discard": observer.discard}
         for event in self._parked if len(self._parked) > 1 else ():
             steps[f"replay one: {event}"] = partial(observer.replay, event)
+            steps[f"discard one: {event}"] = partial(observer.discard, event)
+        for event in self._failing:
             steps[f"discard one: {event}"] = partial(observer.discard, event)
         return steps
 
@@ -153,6 +161,7 @@ class World:
         await _until_idle()
         if step != "append":
             self._parked = (await self._observer.parked()).parked
+            self._failing = await self._observer.failing() if self._setting.endless else []
 
     async def state(self) -> str:
         """Describe the state by what the store shows, by the shape of its objects, and by what consumers have done."""
@@ -166,6 +175,7 @@ class World:
             stats.in_flight,
             stats.waiting,
             await subscriptions.parked(NAME),
+            self._failing,
         ]
         own = [self._appended, self._hands, self._fails_write, self._stories()]
         own += [[each.given for each in self.history.of("hold")], len(self.history.of("season"))]
@@ -198,6 +208,10 @@ class World:
             await self._observer.leave(consumer)
         await _until_idle()
         await self._observer.losses(given_back=True)
+        if not self._setting.lazy:
+            await self._observer.figures()
+        if self._setting.outage is not None:
+            await outage(self._observer, self._setting.events[0], self._setting.outage, self._let_delays_pass)
         await come_to_rest(self._observer, (), self._setting.events[0], self._let_delays_pass)
         await self._observer.losses()
 
@@ -222,9 +236,14 @@ class World:
             failed = leased.event
             hand[:] = [each for each in hand if each.event.stream != failed.stream or each.event < failed]
 
-    async def _ack_through(self, consumer: str) -> None:
-        await self._observer.ack_through(*self._hands[consumer])
-        self._hands[consumer] = []
+    async def _ack_through(self, consumer: str, named: Leased) -> None:
+        """Acknowledge by position, which covers no event that was sent after the named one."""
+        hand = self._hands[consumer]
+        covered = [
+            each for each in hand[: hand.index(named) + 1] if each.event.position <= named.event.position
+        ]
+        await self._observer.ack_through(*covered)
+        hand[:] = [each for each in hand if each not in covered]
 
     async def _leave(self, consumer: str) -> None:
         await self._observer.leave(consumer)

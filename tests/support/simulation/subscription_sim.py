@@ -237,7 +237,10 @@ class Simulation:
             self.held[consumer] = [event for event in held_events if event.stream_id != stream]
 
     async def _change(self) -> None:
-        changed = {"max_in_flight": self.rng.choice((1, 8, 50)), "max_retries": self.rng.choice((1, 20))}
+        changed = {
+            "max_in_flight": self.rng.choice((1, 8, 50)),
+            "max_retries": self.rng.choice((1, 20, None)),
+        }
         await self._subscriptions.update(NAME, **changed)
         self.trace.append(f"change {changed}")
 
@@ -292,7 +295,7 @@ class Simulation:
         self.link.loss = 0.0
         await self._subscriptions.update(NAME, max_retries=1_000)
         for _ in range(400):
-            await self._subscriptions.replay_parked(NAME)
+            await self._replay_heads()
             self.clock.advance(2 * ACK_TIMEOUT_MS)
             got = await self._subscriptions.pull(NAME, 1_000, 0, "last")
             self.trace.append(f"drain {[(event.position, event.attempt) for event in got]}")
@@ -308,6 +311,14 @@ class Simulation:
             raise AssertionError(f"the subscription did not drain: {await self._subscriptions.stats(NAME)}")
         missing = [at for at in self.expected if not self.had[at] and at not in self.settled | self.optional]
         assert not missing, f"never delivered: {missing}"
+
+    async def _replay_heads(self) -> None:
+        """Replay the parked events that wait for no other one. Those behind them must follow by themselves."""
+        parked = await self._subscriptions.parked(NAME, count=None)
+        if self.options["ordered"]:
+            parked = {event.stream_id: event for event in reversed(parked)}.values()
+        for event in parked:
+            await self._subscriptions.replay_parked(NAME, position=event.position)
 
     async def _is_done(self) -> bool:
         stats = await self._subscriptions.stats(NAME)
