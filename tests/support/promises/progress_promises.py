@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from tests.support.promises.facts import Facts, Finding, Violation
 from tests.support.promises.history import Call
 from tests.support.promises.lives import FINISHING, Life
 
-TRIES = 3
+TRIES: Final = 3
 """After two failures an event keeps failing, so only its third delivery shows that such an event is retried."""
 
 
@@ -22,8 +23,8 @@ def progress(facts: Facts, life: Life) -> Iterator[Finding]:
             yield "starved", f"is not delivered while the stream {outage['stream']} fails", outage
             continue
         in_line = [*life.earlier, life] if facts.options.ordered else [life]
-        pulls = {handout.pull for each in in_line for handout in each.handouts}
-        if sum(outage.began < pull.began < outage.ended for pull in pulls) < TRIES:
+        pulls = {one.pull.began for each in in_line for one in each.handouts if one.pull.began < outage.ended}
+        if len(pulls) < TRIES or max(pulls) < outage.began:
             yield "not retried", "is passed by new events again and again", outage
 
 

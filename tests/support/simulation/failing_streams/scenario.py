@@ -67,10 +67,14 @@ class Scenario:
     # -- producers -------------------------------------------------------------------------------
 
     async def _append(self, stream: str, count: int, fault: Fault | None = None) -> None:
-        appended = await self._crew.store.streams.append(stream, ANY_VERSION, [NewEvent("job", {})] * count)
-        self._ledger.note("append", f"{count} to {stream}, up to position {appended.position}")
-        for position in range(appended.position - count + 1, appended.position + 1):
+        store = self._crew.store
+        last = store.head + count
+        self._ledger.note("append", f"{count} to {stream}, up to position {last}")
+        # A consumer may get the events before the append has returned.
+        for position in range(store.head + 1, last + 1):
             self._ledger.add(stream, position, fault)
+        appended = await store.streams.append(stream, ANY_VERSION, [NewEvent("job", {})] * count)
+        assert appended.position == last
 
     async def _append_failing(self, stream: str, fault: Fault) -> None:
         """Append one or two bad events, perhaps between healthy ones."""
