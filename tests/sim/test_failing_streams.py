@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.promises.apart import apart
+from tests.support.simulation.failing_streams.mutants import MUTANTS, is_found
 from tests.support.simulation.failing_streams.plan import FAULTS
 from tests.support.simulation.failing_streams.runs import check
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
@@ -31,6 +32,12 @@ def test_many_runs_make_progress(tmp_path: Path) -> None:
     report = apart(check, tmp_path, range(FIRST_SEED, FIRST_SEED + SEEDS))
     assert not report.broken, "\n\n".join(report.broken.values())
     assert all(report.tally[step] for step in STEPS), report.tally
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mutant", MUTANTS)
+def test_a_deliberate_fault_breaks_its_promise(tmp_path: Path, mutant: str) -> None:
+    assert apart(is_found, tmp_path, mutant)
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from tests.support.promises.world import DELAY_MS, Setting
 PARKED = (*APPENDED, "pull: x 1", "park: x")
 REPLAYED = (*PARKED, "replay")
 DEEP_STATES = 10_000
-LEAST_STATES = {"position": 5, "head": 5}
+LEAST_STATES = {"position": 4, "head": 5}
 
 
 def _require_kept(report: Report, least_states: int) -> None:

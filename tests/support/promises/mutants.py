@@ -8,17 +8,21 @@ from unittest import mock
 
 from msgspec.structs import replace
 
+from shoal.model.delivery import sent_order
+from shoal.model.delivery.item import Item
 from shoal.model.delivery.lease_tokens import Lease
 from shoal.model.delivery.lease_validation import LeaseChecks
 from shoal.model.delivery.transitions import Transitions
-from shoal.model.delivery.window import Item
+from shoal.model.delivery.turns import Turns
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads import retention_holds, snapshot_holds
 from shoal.store.reads.retention_holds import Backlog, backlogs
 from shoal.store.streams import scavenging
 from shoal.store.streams.streams import LocalStreams
+from shoal.store.subscriptions.dead_letters import DeadLetters
 from shoal.store.subscriptions.parked import ParkedTable
+from shoal.store.subscriptions.progress import Progress
 from shoal.store.subscriptions.waits import Waits
 from tests.support.promises.search import QUICK, search
 
@@ -28,6 +32,7 @@ _begin_wait = Transitions._begin_wait
 _is_valid = LeaseChecks._is_valid
 _cutoff_us = retention_holds._cutoff_us
 _delete_within = LocalStreams.delete_within
+_rows_of = Progress._rows_of
 
 
 def _keep_streams_clear(self: ParkedTable, _streams: Iterable[str]) -> None:
@@ -69,6 +74,15 @@ async def _delete_at_once(self: LocalStreams, *arguments: Any, **named: Any) -> 
     await _delete_within(self, *arguments, **named | {"force": True})
 
 
+async def _find_nothing(*_arguments: Any) -> list[int]:
+    return []
+
+
+def _count_no_replays(self: Progress, *arguments: Any) -> tuple[Any, ...]:
+    rows, firsts = _rows_of(self, *arguments)
+    return rows._replace(replays=0), firsts
+
+
 MUTANTS: Final = {
     "a stream stays marked as clear of parked events": (ParkedTable, "forget", _keep_streams_clear),
     "a wait ignores replays": (Waits, "_has_replays", _ignore_replays),
@@ -84,6 +98,11 @@ MUTANTS: Final = {
     "a hold ends after 30 days": (retention_holds, "_cutoff_us", _limit_of_30_days),
     "only the latest snapshot of all holds events": (snapshot_holds, "class_of", lambda _: "any"),
     "a delete does not wait": (LocalStreams, "delete_within", _delete_at_once),
+    "retries always go first": (Turns, "retries_go_first", True),
+    "retries always go last": (Turns, "retries_go_first", False),
+    "a position covers what was sent later": (sent_order, "order_of_delivery", lambda _: (0, 0)),
+    "a head releases nothing": (DeadLetters, "_behind", _find_nothing),
+    "the lag leaves out replays": (Progress, "_rows_of", _count_no_replays),
 }
 
 

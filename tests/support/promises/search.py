@@ -31,18 +31,6 @@ APPENDED: Final = ("append",) * 3
 FAILED_TWICE: Final = ("append", *("pull: x 1", "retry: x", "timeout") * 2)
 REMOVALS: Final = ("scavenge", "retention", "delete")
 QUICK: Final[dict[str, tuple[Setting, tuple[str, ...], Path]]] = {
-    "removal": (Setting(), ("delete", "forced delete", "force"), APPENDED),
-    "parked": (Setting(events="aa"), REMOVALS, ("append", "append", "pull: x 1", "park: x")),
-    "absence": (Setting(events="aa"), REMOVALS, ("append", "append", "season")),
-    "projection": (Setting(events="aaa"), REMOVALS, ("append", "report", "append", "append")),
-    "classes": (
-        Setting(events="aaa"),
-        REMOVALS,
-        ("append", "save: A/1()", "append", "save: B/1()", "append"),
-    ),
-    "replay": (Setting(), ("retry", "park", "scavenge"), (*APPENDED, "pull: x 3", "park last: x", "replay")),
-    "handover": (Setting("xy", "aa"), ("retry", "timeout", "failover"), ("append", "append", "pull: x 2")),
-    "outage": (Setting(events="ab", endless=True, outage="retry"), ("discard", "failover"), FAILED_TWICE),
     "position": (
         Setting(events="ab"),
         ("through",),
@@ -53,6 +41,18 @@ QUICK: Final[dict[str, tuple[Setting, tuple[str, ...], Path]]] = {
         ("replay one", "discard one"),
         ("append", "append", "pull: x 2", "park: x"),
     ),
+    "removal": (Setting(), ("delete", "forced delete", "force"), APPENDED),
+    "parked": (Setting(events="aa"), REMOVALS, ("append", "append", "pull: x 1", "park: x")),
+    "absence": (Setting(events="aa"), REMOVALS, ("append", "append", "season")),
+    "projection": (Setting(events="aaa"), REMOVALS, ("append", "report", "append", "append")),
+    "classes": (
+        Setting(events="aaa"),
+        REMOVALS,
+        ("append", "save: A/1()", "append", "save: B/1()", "append"),
+    ),
+    "replay": (Setting(), ("retry", "park", "scavenge"), (*APPENDED, "pull: x 3", "park last: x", "replay")),
+    "outage": (Setting(events="ab", endless=True, outage="retry"), ("discard", "failover"), FAILED_TWICE),
+    "handover": (Setting("xy", "aa"), ("retry", "timeout", "failover"), ("append", "append", "pull: x 2")),
 }
 """The searches of `make test`. Each has a setting, the kinds of its one disturbance, and its first steps."""
 

@@ -273,14 +273,17 @@ class Simulation:
         assert subscription.checkpoint >= self.checkpoint or lazily, "the checkpoint went back"
         self.checkpoint = subscription.checkpoint
         await self._note_parked()
-        for position in self.expected:
-            if position <= self.checkpoint and position not in self.optional:
-                assert position in self.settled or position in self.parked, f"{position} was skipped"
+        # The checkpoint may pass an event that the node will still deliver, but then the lag must count it.
+        unsettled = self.expected.keys() - self.settled - self.optional
+        stats = await self._subscriptions.stats(NAME)
+        assert stats.lag + stats.parked >= len(unsettled), f"{stats} leaves out some of {sorted(unsettled)}"
         delivery = self._current_delivery()
         if delivery is not None:
             assert delivery.in_flight >= 0
             room = delivery.options.max_in_flight + AHEAD_ITEMS - delivery.in_flight - delivery.waiting
-            assert delivery.capacity() <= max(1, room), "the capacity leaves out events that are in memory"
+            assert delivery.intake.capacity() <= max(1, room), (
+                "the capacity leaves out events that are in memory"
+            )
             assert delivery.waiting >= 0
 
     async def _note_parked(self) -> None:
@@ -301,6 +304,7 @@ class Simulation:
             self.trace.append(f"drain {[(event.position, event.attempt) for event in got]}")
             self.had.update(event.position for event in got)
             if got:
+                self.settled.update(event.position for event in got)
                 await self._subscriptions.ack_leases(NAME, [event.lease for event in got])
                 continue
             # Flush the buffered acks explicitly. Their timer runs on real time, and may not fire before this loop ends.
@@ -309,8 +313,8 @@ class Simulation:
                 break
         else:
             raise AssertionError(f"the subscription did not drain: {await self._subscriptions.stats(NAME)}")
-        missing = [at for at in self.expected if not self.had[at] and at not in self.settled | self.optional]
-        assert not missing, f"never delivered: {missing}"
+        missing = sorted(self.expected.keys() - self.settled - self.optional)
+        assert not missing, f"neither acknowledged nor skipped: {missing}"
 
     async def _replay_heads(self) -> None:
         """Replay the parked events that wait for no other one. Those behind them must follow by themselves."""

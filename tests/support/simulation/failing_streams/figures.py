@@ -55,8 +55,10 @@ async def check_failing(subscriptions: Subscriptions, ledger: Ledger) -> list[En
         for event in page:
             entry = ledger.entries[event.position]
             listed.append(entry)
-            if (event.stream_id, event.version) != (entry.stream, entry.version):
-                ledger.report("failing", f"{entry} is listed as {event}")
+            is_same = (event.stream_id, event.version) == (entry.stream, entry.version)
+            if not is_same or not max(2, entry.least_failures) <= event.attempts <= entry.most_failures:
+                failures = f"{entry.least_failures} to {entry.most_failures}"
+                ledger.report("failing", f"{entry} has failed {failures} times, but is listed as {event}")
     for entry in ledger.entries.values():
         if entry not in listed:
             if entry.is_due and entry.least_failures >= 2:
@@ -65,6 +67,4 @@ async def check_failing(subscriptions: Subscriptions, ledger: Ledger) -> list[En
                 )
         elif entry.state == "done" or entry.is_parked:
             ledger.report("failing", f"{entry} is listed although it is finished or parked")
-        elif entry.most_failures < 2:
-            ledger.report("failing", f"{entry} is listed although it has failed at most once")
     return listed
