@@ -123,8 +123,9 @@ class Consumer:
             await self._reject(held)
         else:
             self._ledger.note(entry.fault, self._name)
-            entry.most_failures += 1
-            self.give_up(may_fail=entry.fault != "crash")
+            may_fail = entry.fault != "crash" or self._may_be_overdue(held)
+            self._fail(held)
+            self.give_up(may_fail=may_fail)
             if self._plan.intake == "push" or entry.fault == "silent crash":
                 return False
             if entry.fault == "crash":
@@ -132,6 +133,10 @@ class Consumer:
                 return False
             self._received = ""  # Otherwise an acknowledgement by position would cover the dropped events.
         return True
+
+    def _fail(self, held: Held) -> None:
+        self._hand.remove(held)
+        held.entry.most_failures += 1
 
     async def _break_keep_alive(self) -> None:
         request = asyncio.create_task(self._subscriptions.keep_alive(NAME, self._name, 60_000))
@@ -169,8 +174,8 @@ class Consumer:
         entry = held.entry
         is_overdue = self._may_be_overdue(held)
         self._ledger.note(str(entry.fault), self._name)
+        self._fail(held)
         self._drop_from(entry)
-        entry.most_failures += 1
         entry.answered_ms = self._ledger.now_ms()
         entry.may_be_parked |= entry.fault == "park"
         delay_ms = LONG_DELAY_MS if entry.fault == "long delay" else None
