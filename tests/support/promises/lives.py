@@ -73,6 +73,8 @@ class Life:
     handouts: list[Handout] = field(default_factory=list)
     may_be_finished: float = NEVER
     """When it may have been acknowledged or skipped."""
+    discards: list[Call] = field(default_factory=list)
+    """The calls of the operator that may have skipped it."""
     discarded_by: float = NEVER
     removals: list[Call] = field(default_factory=list)
     """The calls of which one has removed it. There are none if it exists to the end."""
@@ -134,6 +136,7 @@ def _add_discards(history: History, lives: dict[Ref, Life]) -> None:
         for event in named if is_exact or call["event"] else lives:
             life = lives[event]
             if life.append.began < call.ended:
+                life.discards.append(call)
                 life.may_be_finished = min(life.may_be_finished, call.began)
                 life.discarded_by = min(life.discarded_by, call.ended if is_exact else NEVER)
 
@@ -178,6 +181,10 @@ def _add_end_of_lease(history: History, life: Life, handout: Handout) -> None:
     endings = [call for call in (*leaves, *history.of(*INTERRUPTING)) if call.ended > pull.began]
     handout.may_be_revoked = first([handout.may_time_out, *(call.began for call in endings)])
     handout.revoked_by = first(call.ended for call in leaves if call.began > pull.ended)
+    # A skip ends the lease of its event. The consumer may yet fail at it, and would then drop the stream's later ones.
+    for skipped in (life, *(each for each in life.earlier if each.handouts and options.ordered)):
+        skips = (call.began for call in skipped.discards if call.ended > pull.began)
+        handout.may_be_revoked = first([handout.may_be_revoked, *skips])
     if not options.ordered:
         return
     # A failed event holds back the rest of its stream, so its failure ends the leases of the later events too.
