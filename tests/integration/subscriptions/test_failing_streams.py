@@ -359,6 +359,17 @@ async def test_an_event_in_flight_at_each_crash_waits_for_its_backoff_and_is_nev
         assert positions(await subscriptions.pull("sub")) == [2]
 
 
+@pytest.mark.usefixtures("small_window")
+async def test_a_new_leader_accepts_the_ack_of_a_retry_that_the_checkpoint_has_passed(store, clock):
+    await held_up_backlog(store, clock, 100)
+    retry = await store.subscriptions.pull("sub", 1)
+    store._context.leadership.term += 1
+    store.subscriptions.lead(leading=True)
+    assert await store.subscriptions.pull("sub") == []
+    await store.subscriptions.ack_leases("sub", leases(retry))
+    assert positions(await store.subscriptions.pull("sub", 1)) == [2]
+
+
 # -- parked heads --------------------------------------------------------------------------------
 
 

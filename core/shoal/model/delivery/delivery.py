@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from shoal.model.delivery.consumers import Consumers
-from shoal.model.delivery.intake import Handover, Intake
+from shoal.model.delivery.intake import Inheritance, Intake
 from shoal.model.delivery.item import LEASED, WAITING, Item
 from shoal.model.delivery.leases import Leases
 from shoal.model.delivery.sender import Sender
@@ -40,7 +40,7 @@ from shoal.types import SubscriptionOptions
 AHEAD_ITEMS: Final = 8_192
 """How many events may be tracked beyond `max_in_flight`. Half of them may be events that have failed."""
 
-_FIRST_LEADER: Final = Handover()
+_FIRST_LEADER: Final = Inheritance()
 
 
 class Delivery:
@@ -50,7 +50,7 @@ class Delivery:
         self,
         state: SubscriptionState,
         term: int,
-        handover: Handover = _FIRST_LEADER,
+        inheritance: Inheritance = _FIRST_LEADER,
         *,
         consumers: Consumers | None = None,
         stamp: Callable[[], int] = int,
@@ -67,10 +67,10 @@ class Delivery:
         self.window = events.window
         self.failed = events.failed
         order = SentOrder(events)
-        self.intake = Intake(events, state, handover, AHEAD_ITEMS)
+        self.intake = Intake(events, state, inheritance, AHEAD_ITEMS)
         self.stored = StoredEvents(events, self.intake, AHEAD_ITEMS // 2)
         self.sender = Sender(events, self.intake, order, term, state.generation, stamp)
-        self._leases = Leases(events, self.intake, self.sender, order, state.generation)
+        self._leases = Leases(events, self.intake, self.stored, self.sender, order, state.generation)
 
     @property
     def leases(self) -> Leases:

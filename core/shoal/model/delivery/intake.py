@@ -19,7 +19,7 @@ from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
 
 
-class Handover(NamedTuple):
+class Inheritance(NamedTuple):
     """What a leader knows of the time before it began, besides the replicated state.
 
     - Any event up to the position `maybe_poison_through` may have been in flight.
@@ -35,9 +35,11 @@ class Handover(NamedTuple):
 class Intake:
     """Adds events to the window, which has room for `ahead` more than `max_in_flight`."""
 
-    def __init__(self, events: Transitions, state: SubscriptionState, handover: Handover, ahead: int) -> None:
+    def __init__(
+        self, events: Transitions, state: SubscriptionState, inheritance: Inheritance, ahead: int
+    ) -> None:
         self._events = events
-        self._handover = handover
+        self._inheritance = inheritance
         self._ahead = ahead
         self.scanned = state.checkpoint
         """The position up to which matching events have been read from the store."""
@@ -45,9 +47,9 @@ class Intake:
         """How far a former selector or leader is known to have scanned. A rescan lasts while `scanned` is below it."""
         self.unread_failures = dict(state.attempts)
         """The replicated number of failures by position, for the events that are not in the window yet."""
-        self.extended = dict(handover.extended)
+        self.extended = dict(inheritance.extended)
         """The deadline of each extended lease of a former leader, by position."""
-        self.maybe_poison_replays_through = handover.maybe_poison_through
+        self.maybe_poison_replays_through = inheritance.maybe_poison_through
         self._maybe_poison_left = max(0, events.options.max_in_flight + ahead - len(state.settled))
         """How many more events may be suspected. The previous leader cannot have held more than its capacity."""
         self._with_rows: list[Item] = []
@@ -74,7 +76,7 @@ class Intake:
 
     def may_be_poison(self, position: int) -> bool:
         """Return whether an unread event at `position` may have crashed the former leader."""
-        return self._maybe_poison_left > 0 and position <= self._handover.maybe_poison_through
+        return self._maybe_poison_left > 0 and position <= self._inheritance.maybe_poison_through
 
     def is_plain_from(self, position: int) -> bool:
         """Return whether no unread event from `position` on can need any of the special cases of `offer`."""
@@ -143,7 +145,7 @@ class Intake:
             item.failed_ms = events.now_ms
             events.turns.inherit(item)
             # The event may have crashed the node, and nothing would ever park it. The pause lets the owner skip it.
-            restarted_ms = self._handover.restarted_ms
+            restarted_ms = self._inheritance.restarted_ms
             if item.maybe_poison and restarted_ms is not None and retries_without_end(events.options):
                 due_ms = max(due_ms, restarted_ms + backoff_ms(events.options, failures))
         if due_ms > events.now_ms or item.keeps_failing:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -223,8 +222,7 @@ class Item:
         copy.due_ms = self.due_ms
         copy.forgiven = copy.failures - self.counted_failures
         copy.failed_ms = self.failed_ms
-        # Many events usually fail with the same error.
-        copy.reason = sys.intern(self.reason)
+        copy.reason = self.reason
         copy.pending_failure = self.pending_failure
         copy.maybe_poison = self.maybe_poison
         copy.is_removed = self.is_removed

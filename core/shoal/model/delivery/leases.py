@@ -19,6 +19,7 @@ from shoal.model.delivery.lease_tokens import Lease, expired
 from shoal.model.delivery.lease_validation import LeaseChecks
 from shoal.model.delivery.sender import Sender
 from shoal.model.delivery.sent_order import SentOrder, order_of_delivery
+from shoal.model.delivery.stored_events import StoredEvents
 from shoal.model.delivery.transitions import Transitions
 from shoal.model.machine.subscription_options import backoff_ms
 from shoal.types import NackAction
@@ -28,10 +29,17 @@ class Leases:
     """Sees only the window, so get it from `Delivery.leases` for each call, which first splits the leased ranges."""
 
     def __init__(
-        self, events: Transitions, intake: Intake, sender: Sender, order: SentOrder, generation: int
+        self,
+        events: Transitions,
+        intake: Intake,
+        stored: StoredEvents,
+        sender: Sender,
+        order: SentOrder,
+        generation: int,
     ) -> None:
         self._events = events
         self._intake = intake
+        self._stored = stored
         self._sender = sender
         self._order = order
         self._checks = LeaseChecks(sender.term, generation, events.window, events.changes)
@@ -125,11 +133,14 @@ class Leases:
         if any(lease.term < self._sender.term for lease in leases):
             # A lease does not name its consumer. Count it as a sign of life of the former leader's active consumer.
             self._events.consumers.record_former_activity(self._events.now_ms)
+            # An event that keeps failing rests as soon as this leader reads it, although a consumer may still have it.
+            self._stored.recall({lease.position for lease in leases if lease.term < self._sender.term})
         return self._checks.look_up(leases, head, self._intake.scanned, self._intake.capacity())
 
-    def skip_failing(self, positions: Iterable[int]) -> int:
+    def skip_failing(self, positions: Sequence[int]) -> int:
         """Discard these failed events without their consumers, and return how many. They may be unread."""
         events = self._events
+        self._stored.recall(positions)
         wanted = [at for at in positions if not self.is_settled(at)]
         for position in wanted:
             if (item := events.window.get(position)) is None:

@@ -12,7 +12,7 @@ import pytest
 from shoal.errors import AlreadyExists, InvalidRequest, LeaseExpired, NoLeader, TooBusy
 from shoal.model.delivery.consumers import MAX_CONSUMERS, Consumers
 from shoal.model.delivery.delivery import AHEAD_ITEMS, Delivery
-from shoal.model.delivery.intake import Handover
+from shoal.model.delivery.intake import Inheritance
 from shoal.model.delivery.lease_tokens import Lease
 from tests.support.fixtures.delivery import Bench
 
@@ -558,5 +558,5 @@ def test_a_delivery_is_idle_only_if_discarding_it_loses_nothing() -> None:
     assert not bench.delivery.is_idle
     bench.delivery.confirm()
     assert bench.delivery.is_idle
-    resumed = Delivery(bench.replica.state, 2, Handover(maybe_poison_through=9))
+    resumed = Delivery(bench.replica.state, 2, Inheritance(maybe_poison_through=9))
     assert not resumed.is_idle

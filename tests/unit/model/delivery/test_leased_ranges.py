@@ -9,7 +9,7 @@ import pytest
 
 from shoal.errors import ShoalError
 from shoal.model.delivery.delivery import Delivery
-from shoal.model.delivery.intake import Handover
+from shoal.model.delivery.intake import Inheritance
 from shoal.model.delivery.lease_tokens import read_lease
 from tests.support.fixtures.delivery import Bench, Replica, row_of, state_of
 from tests.support.simulation.seeds import FIRST_SEED
@@ -174,7 +174,7 @@ class Leader:
         self.delivery = Delivery(
             self.replica.state,
             self.term,
-            Handover(through, self.random.choice([{}, extended])),
+            Inheritance(through, self.random.choice([{}, extended])),
         )
         self.settlement = None
 

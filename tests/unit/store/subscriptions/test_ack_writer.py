@@ -45,7 +45,7 @@ def dispatcher() -> Dispatcher:
         context,
         WakeupIndex(),
         state,
-        handover=None,
+        inheritance=None,
         is_awaited=lambda: False,
     )
 
