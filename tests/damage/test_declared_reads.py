@@ -99,7 +99,8 @@ ARGUMENTS = {
     "wanted_of": {"tank": Wanted("tank")},
     "policy": RetentionPolicy("all", "*", max_count=1), "pattern": "*", "before_us": START_US + 100,
     "stream_pattern": "*", "removed": NOTHING_REMOVED, "definition": Definition("stream", b'"tank"', "beginning"),
-    "afters": {"tank": 0}, "ignored": [], "numbers": [1], "most": 10, "near": NearLimit(1, "tank", 0, EVENTS - 1, True, True),
+    "afters": {"tank": 0},
+    "ignored": [], "numbers": [1], "most": 10, "near": NearLimit(1, "tank", 0, EVENTS - 1, True, True),
     "firsts": [FirstEvent("tank", 1, EVENTS)], "last_name": "", "selects": bool, "or_deleted": True,
 }  # fmt: skip
 """By the name of a parameter, the argument that leads a query to the altered event. Other parameters get None."""

@@ -45,7 +45,7 @@ def small_window(monkeypatch):
 
 
 class Worker:
-    """Fails on the streams whose names begin with "bad", unless they are `mended`, and acknowledges all other events."""
+    """Fails on the streams whose names begin with "bad", unless they are `mended`, and acknowledges the rest."""
 
     def __init__(self, store, clock, *, failure_ms=0, by_position=False):
         self.store = store
@@ -290,7 +290,8 @@ async def test_a_backlog_that_the_checkpoint_has_passed_stalls_without_a_consume
         assert await checkpoint(store) == 100
     async with started(tmp_path, clock) as node:
         clock.advance(6 * MINUTE_MS)
-        assert await kinds_of_findings(store := node.store("main")) == {"subscription-stalled"}
+        store = node.store("main")
+        assert await kinds_of_findings(store) == {"subscription-stalled"}
         await store.subscriptions.skip_parked("sub", position=1)
         clock.advance(6 * MINUTE_MS)
         assert await kinds_of_findings(store) == {"subscription-stalled"}
