@@ -6,13 +6,14 @@ import pytest
 
 from tests.support.promises.apart import apart
 from tests.support.promises.mutants import MUTANTS, broken_by
-from tests.support.promises.search import APPENDED, FAILED_TWICE, QUICK, REMOVALS, Report, search
+from tests.support.promises.search import APPENDED, FAILED_TWICE, QUICK, Report, search
 from tests.support.promises.world import DELAY_MS, Setting
 
 PARKED = (*APPENDED, "pull: x 1", "park: x")
 REPLAYED = (*PARKED, "replay")
 DEEP_STATES = 10_000
-LEAST_STATES = {"position": 4, "head": 5}
+LEAST_STATES = {"position": 4, "head": 5, "parked": 3, "absence": 4, "projection": 4, "classes": 4}
+"""The quick searches that have few states. A removal that is refused leads to no new one."""
 
 
 def _require_kept(report: Report, least_states: int) -> None:
@@ -25,9 +26,7 @@ def _require_kept(report: Report, least_states: int) -> None:
 @pytest.mark.parametrize("name", QUICK)
 def test_one_disturbance_at_any_moment_keeps_the_promises(name: str) -> None:
     setting, kinds, start = QUICK[name]
-    _require_kept(
-        apart(search, setting, 1, kinds, start=start), LEAST_STATES.get(name, 25) if kinds != REMOVALS else 4
-    )
+    _require_kept(apart(search, setting, 1, kinds, start=start), LEAST_STATES.get(name, 25))
 
 
 @pytest.mark.slow

@@ -81,9 +81,12 @@ class Consumer:
         self._receive(batch)
 
     async def _listen(self) -> None:
-        async with aclosing(self._subscriptions.push(NAME, self._name, self._plan.batch)) as batches:
-            async for batch in batches:
-                self._receive(batch)
+        try:
+            async with aclosing(self._subscriptions.push(NAME, self._name, self._plan.batch)) as batches:
+                async for batch in batches:
+                    self._receive(batch)
+        except LeaseExpired as error:
+            self._ledger.report("disconnected", f"a consumer that has answered all its events gets: {error}")
 
     def _receive(self, batch: list[Delivered]) -> None:
         if not batch:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 
 from shoal.errors import EventParked, Timeout
 from shoal.store.api import Subscriptions
 from tests.support.simulation.failing_streams.ledger import Entry, Ledger
-from tests.support.simulation.failing_streams.plan import NAME
+from tests.support.simulation.failing_streams.plan import LAZY_MS, NAME
 
 
 async def check_parked(subscriptions: Subscriptions, ledger: Ledger) -> None:
@@ -59,12 +60,13 @@ async def check_failing(subscriptions: Subscriptions, ledger: Ledger) -> list[En
             if not is_same or not max(2, entry.least_failures) <= event.attempts <= entry.most_failures:
                 failures = f"{entry.least_failures} to {entry.most_failures}"
                 ledger.report("failing", f"{entry} has failed {failures} times, but is listed as {event}")
-    for entry in ledger.entries.values():
-        if entry not in listed:
-            if entry.is_due and entry.least_failures >= 2:
-                ledger.report(
-                    "failing", f"{entry} has failed {entry.least_failures} times, but is not listed"
-                )
-        elif entry.state == "done" or entry.is_parked:
-            ledger.report("failing", f"{entry} is listed although it is finished or parked")
+            if entry.state == "done" or entry.is_parked:
+                ledger.report("failing", f"{entry} is listed although it is finished or parked")
+    missing = [each for each in ledger.entries.values() if each.least_failures >= 2 and each not in listed]
+    if any(each.is_due for each in missing):
+        # If a crash was an event's last failure, the node may notice that only now, and park the event.
+        await asyncio.sleep(2 * LAZY_MS / 1_000)
+        await check_parked(subscriptions, ledger)
+    for entry in (each for each in missing if each.is_due):
+        ledger.report("failing", f"{entry} has failed {entry.least_failures} times, but is not listed")
     return listed
