@@ -61,8 +61,9 @@ class Delivery:
         self.consumers = consumers or Consumers()
         self.last_expired: Item | None = None
         """The last event whose lease expired, so that the caller can report it."""
+        self.options = in_effect(state.options)
         self._changes = UnreplicatedChanges(state.checkpoint, state.settled)
-        self._events = events = Transitions(in_effect(state.options), self._changes, self.consumers)
+        self._events = events = Transitions(self.options, self._changes, self.consumers)
         # Callers only read these two. The window lacks the events of the leased ranges.
         self.window = events.window
         self.failed = events.failed
@@ -78,11 +79,6 @@ class Delivery:
         self._events.split_ranges()
         return self._leases
 
-    @property
-    def options(self) -> SubscriptionOptions:
-        """The options in effect."""
-        return self._events.options
-
     def next_generation(self, state: SubscriptionState) -> Delivery:
         """Return a new `Delivery` for use after the subscription is reset, with the same consumers and no leases."""
         sender = self.sender
@@ -96,6 +92,7 @@ class Delivery:
         """Switch to new options, keeping existing deadlines."""
         if options.ordered != self.options.ordered:
             self.stored.scan_after = 0  # A failing event may have held some replays up.
+        self.options = options
         self._events.change(options)
 
     def rescan(self) -> None:
@@ -215,7 +212,8 @@ class Delivery:
         events.now_ms = now_ms
         if (due_ms := events.ranges.due_ms) is not None and due_ms <= now_ms:
             events.split_ranges()
-        self.failed.expire(now_ms)
+        if self.failed.resting:
+            self.failed.expire(now_ms)
         for item in self.window.overdue(now_ms):
             if item.due_ms > now_ms:
                 continue  # an earlier iteration of this loop postponed this item's deadline
@@ -234,10 +232,10 @@ class Delivery:
         times = (
             self.window.next_due_ms(),
             self._events.ranges.due_ms,
-            self.failed.next_due_ms(),
+            self.failed.next_due_ms() if self.failed.resting else None,
             self.consumers.next_timeout_ms(self.options.consumer_timeout_ms),
         )
-        return min((time for time in times if time is not None), default=None)
+        return min([time for time in times if time is not None], default=None)
 
     # -- replication -----------------------------------------------------------------------------
 

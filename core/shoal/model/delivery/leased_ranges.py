@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 from itertools import islice
+from operator import itemgetter
 from typing import NamedTuple
 
 from shoal.model.delivery.item import LEASED, SETTLING, Grant, Item
@@ -101,15 +102,13 @@ class LeasedRanges:
 
         The caller must first check with `is_open_to` that the consumer may lease a range.
         """
-        positions = [row[POSITION] for row in rows]
-        stream_ids = [row[STREAM_ID] for row in rows]
-        versions = [row[VERSION] for row in rows]
+        positions = [*map(itemgetter(POSITION), rows)]
         if not (self._leased and self._leased[-1].grant is grant):
             self._leased.append(_Range([], [], [], grant, due_ms))
         last = self._leased[-1]
         last.positions.extend(positions)
-        last.stream_ids.extend(stream_ids)
-        last.versions.extend(versions)
+        last.stream_ids.extend(map(itemgetter(STREAM_ID), rows))
+        last.versions.extend(map(itemgetter(VERSION), rows))
         self._tokens += tokens
         self._consumer = grant.consumer
         self.size += len(rows)

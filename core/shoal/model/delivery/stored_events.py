@@ -43,7 +43,9 @@ class StoredEvents:
     @property
     def has_more(self) -> bool:
         """Whether the table may have replays that could be delivered now."""
-        return self.scan_after is not None or not all(map(self._is_held_up, self._followed))
+        return self.scan_after is not None or (
+            bool(self._followed) and not all(map(self._is_held_up, self._followed))
+        )
 
     def has_room(self, page: int) -> bool:
         """Return whether further replays may be loaded, because at most about `page` of them wait in the window."""

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 from shoal.errors import DatabaseCorrupt
 from shoal.model.delivery.item import LEASED, Item
 from shoal.model.delivery.selectors import compile_selector, selects
-from shoal.model.machine.commands import Definition
+from shoal.model.machine.commands import Definition, Parked
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
 from shoal.store.pipeline.context import StoreContext
@@ -137,10 +137,9 @@ class Batches:
             tokens: list[str] = []
             if rows is not None:
                 cursor.advance(len(rows))
-                blocked = {each.stream_id for each in parked}
                 # Try to lease all rows as one range. If that gives no tokens, `offer` queues them to be leased one by
                 # one.
-                if not (busy or (blocked and any(row[STREAM_ID] in blocked for row in rows))):
+                if not (busy or (parked and _is_blocked(rows, parked))):
                     tokens = delivery.sender.lease_range(consumer, rows, self._context.now_ms())
                 delivery.intake.offer(() if tokens else rows, cursor.scanned)
             delivery.stored.hold_back(parked)
@@ -278,3 +277,8 @@ class Batches:
             not self._delivery.sender.blocked_by_isolation and not self.cursor.at_head and self._can_read()
         )
         return has_new or self.parked.has_replays_to_load
+
+
+def _is_blocked(rows: Sequence[Row], firsts: Sequence[Parked]) -> bool:
+    """Return whether one of the rows belongs to a stream that has events in the table `parked`."""
+    return not {each.stream_id for each in firsts}.isdisjoint(row[STREAM_ID] for row in rows)
