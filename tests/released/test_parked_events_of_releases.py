@@ -47,3 +47,4 @@ async def test_parked_and_replayed_events_continue_in_order(tmp_path):
             "parked again": whole,
         }
         assert await store.subscriptions.parked("sub") == []
+        assert (await store.subscriptions.stats("sub")).first_waiting is None

@@ -126,7 +126,10 @@ READS = [
     call("series", "s", "n", every="1d"),
     *(call(f"snapshots.{name}", "s") for name in ("load", "list", "exists")),
     *(call(f"snapshots.{name}", "s", 0) for name in ("load_at", "exists_at")),
-    *(call(f"subscriptions.{name}", "sub") for name in ("get", "exists", "stats", "parked", "parked_page")),
+    *(
+        call(f"subscriptions.{name}", "sub")
+        for name in ("get", "exists", "stats", "parked", "parked_page", "failing")
+    ),
     call("subscriptions.wait_for", "sub", 0),
     *(call("subscriptions.all_stats"), call("retention.get", "policy"), call("alarms.default_targets")),
     *(call(f"{part}.list") for part in ("subscriptions", "retention", "alarms", "connectors", "sites")),

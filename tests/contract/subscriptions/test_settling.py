@@ -250,6 +250,7 @@ async def test_parked_events_are_delivered_again_a_few_at_a_time(store):
     assert await store.subscriptions.replay_parked("sub") == 3
     await store.subscriptions.ack_leases("sub", leases(await pull(store, 3)))
     assert await store.subscriptions.parked("sub") == []
+    assert (await store.subscriptions.stats("sub")).first_waiting is None
     assert await store.subscriptions.replay_parked("sub") == 0
     assert await checkpoint(store) == 5
 

@@ -67,7 +67,7 @@ async def test_a_rule_parks_events_only_if_the_table_accepts_others(server, monk
     assert re.search(remedy, status["refusals"][0]["reason"])
     postgresql.sql(follow, database)
     await server.call("POST", "/v1/subscriptions/%24output:out/parked/replay")
-    await until_status(server, parked=0)
+    await until_status(server, lag=0, parked=0)
     assert postgresql.sql("SELECT count(*) FROM shoal_events", database) == ["6"]
     await server.call("DELETE", "/v1/outputs/out")
 

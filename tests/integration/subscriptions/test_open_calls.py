@@ -118,6 +118,7 @@ async def test_a_skip_takes_all_pages_of_parked_events(node, subscriptions, monk
     await parked_events(node, subscriptions, 12)
     assert await subscriptions.skip_parked("sub") == 12
     assert await subscriptions.parked("sub") == []
+    assert (await subscriptions.stats("sub")).first_waiting is None
 
 
 @pytest.mark.parametrize("decided", [False, True])
@@ -154,6 +155,7 @@ async def test_a_reset_in_the_middle_of_a_replay_drops_it_only_if_it_goes_to_the
     await subscriptions.reset("sub", to)
     assert await all_of(subscriptions) == list(range(1, left + 1))
     assert await subscriptions.parked("sub") == []
+    assert (await subscriptions.stats("sub")).first_waiting is None
 
 
 async def test_events_replayed_while_a_page_of_replays_is_read_are_delivered_too(

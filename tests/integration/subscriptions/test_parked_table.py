@@ -129,6 +129,7 @@ async def test_a_replay_or_skip_during_the_question_leaves_nothing_parked(store,
     assert await calls[0] == 2
     assert await drained(store) == expected
     assert await store.subscriptions.parked("sub") == []
+    assert (await store.subscriptions.stats("sub")).first_waiting is None
 
 
 async def test_a_question_that_fails_is_asked_again(store, monkeypatch):
@@ -188,6 +189,7 @@ async def test_an_event_that_joins_a_replay_is_found_behind_the_pages_of_other_s
     assert sorted(order) == list(range(1, 13))
     assert [each for each in order if not 1 < each < 8] == [1, 8, 9, 10, 11, 12]
     assert await store.subscriptions.parked("sub") == []
+    assert (await store.subscriptions.stats("sub")).first_waiting is None
 
 
 async def test_a_replay_that_is_requested_while_a_pull_reads_is_delivered_by_that_pull(store, monkeypatch):

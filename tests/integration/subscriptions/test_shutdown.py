@@ -99,6 +99,7 @@ async def test_leases_that_are_open_when_a_store_closes_do_not_count_as_failures
         store = node.store("main")
         assert store._context.memory.subscriptions["sub"].attempts == ()
         assert await store.subscriptions.parked("sub") == []
+        assert (await store.subscriptions.stats("sub")).first_waiting is None
 
 
 async def test_events_read_while_the_store_closes_are_not_delivered(node, subscriptions, monkeypatch):
