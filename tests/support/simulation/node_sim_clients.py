@@ -290,6 +290,8 @@ class Consumers:
         self.had: Counter[int] = Counter()
         self.acking: set[int] = set()
         self.holders: dict[int, tuple[str, int]] = {}
+        self._latest: dict[int, tuple[int, int]] = {}
+        """The term and the attempt of each event's latest delivery."""
         self.acked: list[tuple[int, int, int]] = []
         """(time, term, checkpoint) of each successful ack."""
         self.places: defaultdict[str, dict[int, int]] = defaultdict(dict)
@@ -368,8 +370,12 @@ class Consumers:
         earlier_holders: dict[int, tuple[str, int]],
     ) -> None:
         settled = max((c for at, of, c in self.acked if at < begun_us and of < term), default=0)
+        in_batch: set[int] = set()
         for event in events:
-            self.holders[event.position] = consumer, term
+            # The response with an earlier delivery may arrive last, and its consumer is then not the holder.
+            if (term, event.attempt) >= self._latest.get(event.position, (0, 0)):
+                self._latest[event.position] = term, event.attempt
+                self.holders[event.position] = consumer, term
             self.client_network.tally["delivered"] += 1
             self.had[event.position] += 1
             places = self.places[event.stream_id]
@@ -377,6 +383,8 @@ class Consumers:
             if event.position <= settled:
                 self._violated(f"{event.position} was delivered in term {term}, settled was {settled}")
             unacked = [p for v, p in places.items() if v < event.version and p not in self.acking]
+            unacked = [p for p in unacked if p not in in_batch]
+            in_batch.add(event.position)
             # A lease can time out after this pull was served, and the next holder's response can overtake this one.
             before = [p for p in unacked if (consumer, term) not in (self.holders[p], earlier_holders.get(p))]
             if before and event.stream_id != DELETED:
